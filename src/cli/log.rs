@@ -10,7 +10,8 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::Subcommand;
 
-use crate::node::repair::{FROM_OTHERS, Outcome, StoppedLog};
+use super::serve::keep_files_from_others;
+use crate::node::repair::{Outcome, StoppedLog};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,8 +41,19 @@ enum Command {
 
 /// Looks at a log, or repairs it.
 pub fn run(args: Args) -> anyhow::Result<()> {
+    keep_files_from_others();
     let mut log = StoppedLog::open(&args.data_dir)?;
+    if log.segments() == 0 {
+        bail!("the log in {} has no segments. {}", args.data_dir.display(), log.hindrance().unwrap_or_default());
+    }
     let checked = log.check()?;
+    if log.torn_bytes() > 0 {
+        say(&format!(
+            "the last write is not whole: {} bytes at the end. Either the node was killed during it, and nothing of it was \
+             acknowledged, or they are damaged\n",
+            log.torn_bytes()
+        ))?;
+    }
     if log.damage().is_empty() && checked.iter().all(|outcome| outcome.lost == 0) {
         let entries: u64 = checked.iter().map(|outcome| outcome.entries).sum();
         return say(&format!(
@@ -58,9 +70,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
         Command::Check => {
             say(&checked.iter().map(text).collect::<String>())?;
-            match log.nodes() {
-                0 | 1 => bail!("the log is damaged: `metrolith log repair` keeps what is whole"),
-                _ => bail!("the log is damaged. The other nodes have copies: {FROM_OTHERS}"),
+            match log.hindrance() {
+                None => bail!("the log is damaged: `metrolith log repair` keeps what is whole"),
+                Some(hindrance) => bail!("the log is damaged, and {hindrance}"),
             }
         }
         Command::Repair => {
@@ -80,7 +92,8 @@ fn text(outcome: &Outcome) -> String {
         (0, _) => String::new(),
         (_, 0) => format!("{group}: {lost} entries are lost, {entries} are whole\n"),
         _ => format!(
-            "{group}: {lost} entries are lost, {entries} are whole; of these {lost_samples} samples are lost, whose series began later\n"
+            "{group}: {lost} entries are lost, {entries} are whole. {lost_samples} later samples are lost, too: their series \
+             began in the damaged part or after it\n"
         ),
     }
 }

@@ -107,7 +107,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// What the node writes, its log, snapshots, cache and a bucket in a directory, is customers' data: files are made 0640 and
 /// directories 0750, or with less if the umask says so. Libraries write some of them, so it is said to the process.
-fn keep_files_from_others() {
+pub(super) fn keep_files_from_others() {
     // It is read by being replaced, which nobody can notice yet: there is only this thread.
     let inherited = umask(Mode::all());
     umask(inherited | Mode::WGRP | Mode::RWXO);

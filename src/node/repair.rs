@@ -6,6 +6,7 @@
 //! *Not here:* reading what is whole (`raft::salvage`), shards with gaps (`ingest::shard`).
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use crate::raft::{
     Damage, GroupId, GroupKind, Metrics, NewLog, RaftError, Replayed, Salvage, SnapshotWriter, StateMachine, Step,
 };
 use crate::store::catalog::tables::newest_version;
-use crate::store::layout::app_of;
+use crate::store::layout::{self, app_of};
 use crate::store::{self, Bucket, Tables};
 
 /// Where the new log is written.
@@ -98,28 +99,44 @@ impl StoppedLog {
         self.state.nodes.len()
     }
 
+    /// Bytes of a write at the end of the log that is not whole: the node was killed then, or they are damaged.
+    pub fn torn_bytes(&self) -> u64 {
+        self.salvage.torn_bytes
+    }
+
     /// What is lost of each group.
     pub fn check(&mut self) -> anyhow::Result<Vec<Outcome>> {
         let all = self.salvage.groups();
         let outcome = |id| {
             let replayed = self.salvage.replay(id, &mut |_| Ok(()))?;
-            Ok(Outcome::of(id, &replayed))
+            match id.kind() {
+                GroupKind::Shard(..) if replayed.lost > 0 => Ok(self.replay_shard(id)?.0),
+                _ => Ok(Outcome::of(id, &replayed)),
+            }
         };
         all.into_iter().map(outcome).collect()
     }
 
+    /// Why this log cannot be repaired and what to do instead, if so.
+    pub fn hindrance(&self) -> Option<String> {
+        match self.nodes() {
+            1 => None,
+            0 => Some(format!("what the log says of the cluster is lost. {}", self.from_bucket())),
+            nodes => Some(format!("the node is one of {nodes}, and the others have copies: {FROM_OTHERS}")),
+        }
+    }
+
     /// Puts a new log in the place of the damaged one; what became of each group, and where the damaged one is.
     pub async fn repair(mut self) -> anyhow::Result<(Vec<Outcome>, PathBuf)> {
-        match self.nodes() {
-            1 => {}
-            0 => bail!("what the log says of the cluster is lost. {}", self.from_bucket()),
-            nodes => bail!("the node is one of {nodes}, and the others have copies: {FROM_OTHERS}"),
+        if let Some(hindrance) = self.hindrance() {
+            bail!("{hindrance}");
         }
         let new = self.data_dir.join(NEW);
         if new.exists() {
             fs::remove_dir_all(&new).with_context(|| format!("remove {}, left by an earlier repair", new.display()))?;
         }
-        let log = NewLog::create(disk(), new.clone(), clock(), metrics())?;
+        let node = self.state.nodes.keys().next().copied().unwrap_or_default();
+        let log = NewLog::create(disk(), (new.clone(), node), clock(), metrics())?;
         let mut outcomes = vec![Outcome::of(META, &self.meta.1)];
         log.add(&self.salvage, META, &self.meta.1, self.meta.0.snapshot()?).await?;
         if self.meta.1.lost > 0 {
@@ -134,12 +151,7 @@ impl StoppedLog {
         Ok((outcomes, self.exchange(&new)?))
     }
 
-    fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(Outcome, Replayed, SnapshotWriter)> {
-        let GroupKind::Shard(epoch, shard) = id.kind() else {
-            let mut machine = alerting::Machine::new(alerting::Shared::default());
-            let replayed = replay(&mut self.salvage, id, &mut machine)?;
-            return Ok((Outcome::of(id, &replayed), replayed, machine.snapshot()?));
-        };
+    fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(Outcome, Replayed, Remains)> {
         let mut remains = Remains::new(SystemRng.next_u64());
         let replayed = self.salvage.replay(id, &mut |step| {
             match step {
@@ -149,6 +161,16 @@ impl StoppedLog {
             }
             Ok(())
         })?;
+        Ok((Outcome { lost_samples: remains.lost_samples, ..Outcome::of(id, &replayed) }, replayed, remains))
+    }
+
+    fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(Outcome, Replayed, SnapshotWriter)> {
+        let GroupKind::Shard(epoch, shard) = id.kind() else {
+            let mut machine = alerting::Machine::new(alerting::Shared::default());
+            let replayed = replay(&mut self.salvage, id, &mut machine)?;
+            return Ok((Outcome::of(id, &replayed), replayed, machine.snapshot()?));
+        };
+        let (outcome, replayed, remains) = self.replay_shard(id)?;
         let version = |tenant: &str| {
             let table = self.state.tables.iter().find(|(known, _)| known.as_str() == tenant);
             table.and_then(|(_, table)| table.version)
@@ -156,7 +178,6 @@ impl StoppedLog {
         if let Some((tenant, _)) = remains.tables().iter().find(|(tenant, flushed)| version(tenant) < Some(*flushed)) {
             bail!("the log has lost a version of the table of tenant {tenant}. {}", self.from_bucket());
         }
-        let outcome = Outcome { lost_samples: remains.lost_samples, ..Outcome::of(id, &replayed) };
         let flushed = self.state.applications.get(&app_of(epoch, shard)).copied().unwrap_or(0);
         Ok((outcome, replayed, remains.finish(flushed)?))
     }
@@ -179,9 +200,10 @@ impl StoppedLog {
     /// What to do where the log does not say enough.
     fn from_bucket(&self) -> String {
         format!(
-            "Begin anew with what was flushed to the bucket: move {} away, and start a node with the same bucket \
-             (see \"Backup\" in docs/operations.md)",
-            self.data_dir.display()
+            "Begin anew with what was flushed to the bucket: move raft/ and node.json out of {}, remove the object \
+             {} from the bucket, and start the node",
+            self.data_dir.display(),
+            layout::OWNER
         )
     }
 
@@ -191,6 +213,7 @@ impl StoppedLog {
         let names = std::iter::once(DAMAGED.to_owned()).chain((2..).map(|n| format!("{DAMAGED}-{n}")));
         let kept = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
         let kept = kept.context("BUG: names are infinite")?;
+        give_to_owner(&self.data_dir, new, &old)?;
         // In one step: a node that finds no log takes itself for a new one.
         let exchanged = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
         exchanged.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
@@ -198,6 +221,22 @@ impl StoppedLog {
         SystemDisk.sync_dir(&self.data_dir).with_context(|| format!("sync {}", self.data_dir.display()))?;
         Ok(kept)
     }
+}
+
+/// Gives files the owner of the log that they replace: repairs are often made by root.
+fn give_to_owner(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
+    let owner = fs::metadata(old).with_context(|| format!("look at {}", old.display()))?;
+    let mut paths = vec![data_dir.join("lock"), new.to_owned()];
+    while let Some(path) = paths.pop() {
+        let given = std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()));
+        given.with_context(|| format!("give {} to the owner of {}", path.display(), old.display()))?;
+        if path.is_dir() {
+            let inside =
+                fs::read_dir(&path).and_then(|all| all.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
+            paths.extend(inside.with_context(|| format!("list {}", path.display()))?);
+        }
+    }
+    Ok(())
 }
 
 /// Why a node does not start. A damaged log will be damaged the next time, too: it has to be looked at.
@@ -213,7 +252,7 @@ pub fn explain(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
 }
 
 /// What to do with a damaged node of a cluster.
-pub const FROM_OTHERS: &str = "move its data directory away and start it, it gets what they have \
+const FROM_OTHERS: &str = "move its data directory away and start it, it gets what they have \
                                (see \"Clusters\" in docs/operations.md)";
 
 impl Outcome {

@@ -225,8 +225,13 @@ impl Host {
             let snapshots = snapshots.clone();
             disk::blocking(&*inner.disk, move || snapshots.newest()).await.map_err(RaftError::fatal)??
         };
-        if let Some(last) = newest.as_ref().and_then(|snapshot| snapshot.meta.last_log_id) {
-            inner.log.agree_with(&log, last).map_err(RaftError::fatal)?;
+        match newest.as_ref().and_then(|snapshot| snapshot.meta.last_log_id) {
+            Some(last) => inner.log.agree_with(&log, last).map_err(RaftError::fatal)?,
+            None if log.state.lock().purged.is_some() => {
+                let what = inner.options.dir.join("snapshots");
+                return Err(RaftError::corrupt(what.display(), format!("the snapshot of {} is missing", id.name())));
+            }
+            None => {}
         }
         let machine = Machine::new(machine, log.clone(), inner.shared.clone(), snapshots, newest);
         let applied = machine.applied();

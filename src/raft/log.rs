@@ -163,7 +163,10 @@ impl Log {
         let recovered = recover::recover(&segments, &shared)?;
         shared.metrics.log_cut.inc_by(recovered.cut_bytes);
         if recovered.cut_bytes > 0 {
-            tracing::info!(bytes = recovered.cut_bytes, "cut a torn group commit from the log");
+            tracing::info!(
+                bytes = recovered.cut_bytes,
+                "cut a write that is not whole from the end of the log: the node was killed during it, or it is damaged"
+            );
         }
         let groups = recovered.groups;
         let begun = Writer::start(segments, options, shared.clone(), &groups, recovered.segments, recovered.last_batch);

@@ -108,7 +108,7 @@ fn end_before(segments: &Segments, number: u64) -> Result<u64, RaftError> {
 }
 
 /// Bytes up to the last one that is not zero: what a torn commit left.
-fn trailing(bytes: &[u8]) -> u64 {
+pub(crate) fn trailing(bytes: &[u8]) -> u64 {
     bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at as u64 + 1)
 }
 

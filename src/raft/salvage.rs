@@ -5,7 +5,7 @@
 //!
 //! *Not here:* what state machines make of a gap (`node::repair`); a log that ends in a torn commit, which is not damaged (`recover`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,13 +16,16 @@ use super::error::RaftError;
 use super::frame::{self, Head, Kind};
 use super::log::{Log, Shared, read_entry};
 use super::metrics::Metrics;
-use super::recover::{Replay, Told};
+use super::recover::{Replay, Told, trailing};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::SnapshotWriter;
-use super::types::{Command, GroupId, LogId, Payload, SnapshotMeta, StoredMembership, Vote, next_index};
+use super::types::{
+    Command, GroupId, LeaderId, LogId, Membership, Payload, Peer, SnapshotMeta, StoredMembership, Vote, next_index,
+};
 use super::writer::WriterOptions;
 use crate::env::{Clock, Disk, DiskFile};
+use crate::model::ids::NodeId;
 
 /// Bytes that are given up when a disk cannot read them.
 const SECTOR: usize = 4096;
@@ -46,6 +49,8 @@ pub struct Salvage {
     pub damage: Vec<Damage>,
     /// Number of segments.
     pub segments: usize,
+    /// Bytes of a write at the end of the log that is not whole.
+    pub torn_bytes: u64,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     shared: Arc<Shared>,
@@ -78,6 +83,7 @@ impl Salvage {
     pub fn read(disk: Arc<dyn Disk>, dir: PathBuf, clock: Arc<dyn Clock>, metrics: Metrics) -> Result<Self, RaftError> {
         let segments = Segments::new(Arc::clone(&disk), dir.join("log"));
         let (numbers, mut replay, mut damage) = (segments.numbers()?, Replay::default(), Vec::new());
+        let mut torn_bytes = 0;
         for (at, &number) in numbers.iter().enumerate() {
             let mut damaged = |from: usize, to: usize| {
                 damage.push(Damage { file: segments.path(number), from: from as u64, to: to as u64 });
@@ -95,12 +101,12 @@ impl Salvage {
                 None => None,
             };
             let end = next.map(|next| next.previous_end as usize);
-            replay.read_whole(&Arc::new(Segment { number, file }), &bytes, end, &mut damaged);
+            torn_bytes = replay.read_whole(&Arc::new(Segment { number, file }), &bytes, end, &mut damaged);
         }
         let gaps = numbers.windows(2).flat_map(|two| two[0] + 1..two[1]);
         damage.extend(gaps.take(1000).map(|number| Damage { file: segments.path(number), from: 0, to: u64::MAX }));
         let (shared, segments) = (Shared::new(clock, metrics), numbers.len());
-        Ok(Self { damage, segments, disk, dir, shared, groups: replay.groups })
+        Ok(Self { damage, segments, torn_bytes, disk, dir, shared, groups: replay.groups })
     }
 
     /// The groups in the log, by id.
@@ -138,8 +144,16 @@ impl Salvage {
             replayed.entries += 1;
         }
         // What the other replicas have committed may not be here yet.
-        let committed = told.committed.as_ref().filter(|_| !self.damage.is_empty());
-        replayed.gap(&mut next, next_index(committed), each).map_err(failed())?;
+        let committed = told.committed.filter(|_| !self.damage.is_empty());
+        replayed.gap(&mut next, next_index(told.purged.max(committed).as_ref()), each).map_err(failed())?;
+        if next > next_index(replayed.last.as_ref()) {
+            // What is lost at the end had indexes that are not given again.
+            let first = LeaderId { term: 1, node_id: told.replica };
+            let last = replayed.last.map(|last| *last.committed_leader_id());
+            let leader = told.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
+            let leader = leader.max_by_key(|leader| leader.term).unwrap_or(first);
+            replayed.last = Some(LogId::new(leader, next - 1));
+        }
         Ok(replayed)
     }
 
@@ -188,14 +202,15 @@ fn read_sectors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 }
 
 impl Replay {
-    /// Applies the frames of a segment that are whole, up to `end` where that is known; tells `damaged` what is between them.
+    /// Applies the frames of a segment that are whole, up to `end` where that is known; tells `damaged` what is between them. Answers the
+    /// bytes of a write at its end that is not whole, which the end of a process leaves as well.
     fn read_whole(
         &mut self,
         segment: &Arc<Segment>,
         bytes: &[u8],
         end: Option<usize>,
         damaged: &mut dyn FnMut(usize, usize),
-    ) {
+    ) -> u64 {
         let (mut at, mut bad_from) = (HEADER, None);
         let stop = end.map_or(bytes.len(), |end| end.min(bytes.len()));
         while at < stop {
@@ -216,7 +231,9 @@ impl Replay {
                     at += frame.size;
                 }
                 // A commit that was under way when the node ended is no damage.
-                None if bad_from.is_none() && end.is_none() && self.torn(bytes, at, segment.number).is_ok() => return,
+                None if bad_from.is_none() && end.is_none() && self.torn(bytes, at, segment.number).is_ok() => {
+                    return trailing(&bytes[at..]);
+                }
                 None => {
                     bad_from.get_or_insert(at);
                     at += 8;
@@ -226,6 +243,7 @@ impl Replay {
         if let (Some(from), Some(_)) = (bad_from, end) {
             damaged(from, stop);
         }
+        0
     }
 
     /// Lets a frame be applied whose group, or what it replaces, was told of by one that is lost. The node is alone: its replica is the
@@ -253,13 +271,14 @@ pub struct NewLog {
     dir: PathBuf,
     shared: Arc<Shared>,
     log: Arc<Log>,
+    node: NodeId,
 }
 
 impl NewLog {
-    /// An empty log in `dir`.
+    /// An empty log in `dir`, of a node that is alone.
     pub fn create(
         disk: Arc<dyn Disk>,
-        dir: PathBuf,
+        (dir, node): (PathBuf, NodeId),
         clock: Arc<dyn Clock>,
         metrics: Metrics,
     ) -> Result<Self, RaftError> {
@@ -268,7 +287,7 @@ impl NewLog {
         let made = disk.create_dir(&snapshots);
         made.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
         let log = Log::open(Arc::clone(&disk), dir.join("log"), options, Arc::clone(&shared))?;
-        Ok(Self { disk, dir, shared, log })
+        Ok(Self { disk, dir, shared, log, node })
     }
 
     /// Adds a group of `salvage` with the state that it was replayed to.
@@ -289,7 +308,20 @@ impl NewLog {
             self.log.save_vote(&group, vote).await.map_err(failed())?;
         }
         let Some(last) = replayed.last else { return Ok(()) };
-        let meta = SnapshotMeta { last_log_id: Some(last), last_membership: replayed.membership.clone() };
+        let last_membership = match replayed.membership.voter_ids().next() {
+            Some(_) => replayed.membership.clone(),
+            // It is lost with the first entries, and is known: without it nobody would lead the group.
+            None => {
+                let (voters, peers) =
+                    (BTreeSet::from([told.replica]), BTreeMap::from([(told.replica, Peer { node: self.node })]));
+                let alone = Membership::new(vec![voters], peers);
+                StoredMembership::new(
+                    Some(last),
+                    alone.map_err(|e| RaftError::fatal(format!("BUG: a member alone: {e}")))?,
+                )
+            }
+        };
+        let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let (disk, shared) = (Arc::clone(&self.disk), Arc::clone(&self.shared));
         let snapshots = Snapshots::new(disk, shared, self.dir.join("snapshots"), id);
         snapshots.save(&meta, state).map_err(failed())?;

@@ -73,14 +73,7 @@ async fn only_the_entries_of_damaged_bytes_are_lost_and_the_new_log_goes_on() {
             assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{what}: out of order");
             gaps += u64::from(replayed.lost > 0);
 
-            let new = NewLog::create(Arc::new(disk.clone()), "/new".into(), clock(), metrics()).unwrap();
-            new.add(&salvage, G, &replayed, journal.clone().snapshot().unwrap()).await.unwrap();
-            new.finish().unwrap();
-            let (host, group, again) = alone(&disk, HostOptions { dir: "/new".into(), ..options(1) }).await.unwrap();
-            assert_eq!(again.entries(), entries, "{what}");
-            group.propose(payload(ENTRIES)).await.unwrap();
-            assert_eq!(again.entries().len(), entries.len() + 1);
-            host.shutdown().await;
+            goes_on(&disk, &salvage, &replayed, journal).await;
         }
     }
     assert!(gaps > 5, "{gaps} of the damaged logs lack entries in their middle");
@@ -99,4 +92,39 @@ async fn a_damaged_snapshot_is_reported_and_what_follows_it_is_replayed() {
     let (journal, replayed) = replay(&mut salvage);
     assert_eq!(salvage.damage[0].file, path);
     assert!(replayed.lost > 0 && !journal.entries().is_empty());
+    goes_on(&disk, &salvage, &replayed, journal).await;
+}
+
+/// Makes a new log, whose group leads itself and takes entries.
+async fn goes_on(disk: &SimDisk, salvage: &Salvage, replayed: &Replayed, journal: Journal) {
+    let entries = journal.entries();
+    let new = NewLog::create(Arc::new(disk.clone()), ("/new".into(), NodeId(1)), clock(), metrics()).unwrap();
+    new.add(salvage, G, replayed, journal.clone().snapshot().unwrap()).await.unwrap();
+    new.finish().unwrap();
+    let host = host(disk, HostOptions { dir: "/new".into(), ..options(1) }).await.unwrap();
+    let again = Journal::default();
+    let group = host.start_group(G, Box::new(again.clone()), Bootstrap::Resume).await.unwrap();
+    assert_eq!(again.entries(), entries);
+    group.propose(payload(ENTRIES)).await.unwrap();
+    assert_eq!(again.entries().len(), entries.len() + 1);
+    host.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_group_of_which_nothing_is_left_goes_on_as_well() {
+    let disk = SimDisk::new(1);
+    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    group.propose(payload(0)).await.unwrap();
+    group.snapshot_now().await.unwrap();
+    host.shutdown().await;
+    let snapshots = PathBuf::from("/node1/snapshots");
+    for name in disk.list(&snapshots).unwrap() {
+        disk.remove(&snapshots.join(name)).unwrap();
+    }
+    let opened = alone(&disk, options(1)).await.map(drop);
+    assert!(opened.unwrap_err().to_string().contains("the snapshot of shard 6 is missing"));
+    let mut salvage = read(&disk);
+    let (journal, replayed) = replay(&mut salvage);
+    assert!(replayed.lost > 0 && journal.entries().is_empty(), "{replayed:?}");
+    goes_on(&disk, &salvage, &replayed, journal).await;
 }
