@@ -85,7 +85,7 @@ pub fn run() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {}", columns::printable(&chain(&error)));
+            eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
             // What would fail again. Service managers do not start it anew.
             let is_final = error.is::<crate::config::Error>() || error.is::<crate::node::Refused>();
             ExitCode::from(if is_final { 2 } else { 1 })

@@ -27,6 +27,26 @@ pub fn addresses(text: &str) -> Result<String, String> {
 /// Variable with what is said to servers that ask who one is. Users may stand in the URL, too.
 const LOGIN: &str = "METROLITH_AUTHORIZATION";
 
+/// A text in which passwords of URLs are hidden.
+pub fn without_passwords(text: &str) -> String {
+    let mut shown = String::new();
+    let mut rest = text;
+    while let Some((before, after)) = rest.split_once("://") {
+        let end = after.find(['/', ' ', ',', ')']).unwrap_or(after.len());
+        let login = after[..end].rsplit_once('@').and_then(|(login, _)| login.split_once(':'));
+        shown += before;
+        shown += "://";
+        rest = match login {
+            Some((user, password)) => {
+                shown += &format!("{user}:***");
+                &after[user.len() + 1 + password.len()..]
+            }
+            None => after,
+        };
+    }
+    shown + rest
+}
+
 /// What a client of these servers is made with.
 pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     let is_here = |url: &str| match Url::parse(url).ok().as_ref().and_then(Url::host) {
@@ -38,7 +58,7 @@ pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     let mut builder = ClientBuilder::new();
     if let Ok(login) = std::env::var(LOGIN) {
         let mut login: HeaderValue =
-            login.trim().parse().with_context(|| format!("{LOGIN} is no value of a header"))?;
+            login.trim().parse().with_context(|| format!("{LOGIN} cannot be sent as a header"))?;
         login.set_sensitive(true);
         builder = builder.default_headers([(AUTHORIZATION, login)].into_iter().collect());
     }
@@ -48,6 +68,13 @@ pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn passwords_are_not_shown() {
+        let said = "asking https://admin:b@d:1@a:9/x: error for url (http://u:p@b/) after http://c:9009";
+        let shown = "asking https://admin:***@a:9/x: error for url (http://u:***@b/) after http://c:9009";
+        assert_eq!(without_passwords(said), shown);
+    }
 
     #[test]
     fn servers_are_taken_as_people_write_them() {
