@@ -278,28 +278,29 @@ impl Config {
 
     /// Replaces the empty values whose meaning depends on others or on the host.
     fn fill(&mut self) -> Result<(), Error> {
-        let of_data_dir = || self.data_dir.join("bucket");
-        let directory = match self.bucket.split_once("://") {
-            None if self.bucket.is_empty() => self.join.is_empty().then(of_data_dir),
-            // Anything else may be a URL that is mistyped.
-            None => {
-                ["/", "./", "../"].iter().any(|start| self.bucket.starts_with(start)).then(|| (&self.bucket).into())
-            }
-            Some(("file", path)) => {
-                Some(PathBuf::from(path)).filter(|path| path.is_relative() && path != Path::new(""))
-            }
-            Some(_) => None,
-        };
-        if let Some(path) = directory {
-            let path = std::path::absolute(&path).map_err(|source| Error::Read { path, source })?;
-            self.bucket = format!("file://{}", path.display());
+        if self.bucket.is_empty() && self.join.is_empty() {
+            self.bucket = format!("file://{}", self.data_dir.join("bucket").display());
         }
+        self.bucket = bucket_url(&self.bucket)?;
         if self.node_name.is_empty() {
             let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
             self.node_name = if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() };
         }
         Ok(())
     }
+}
+
+/// The URL of a bucket that may be named by its directory.
+pub fn bucket_url(bucket: &str) -> Result<String, Error> {
+    let directory = match bucket.split_once("://") {
+        // Anything else may be a URL that is mistyped.
+        None => ["/", "./", "../"].iter().any(|start| bucket.starts_with(start)).then(|| PathBuf::from(bucket)),
+        Some(("file", path)) => Some(PathBuf::from(path)).filter(|path| path.is_relative() && path != Path::new("")),
+        Some(_) => None,
+    };
+    let Some(path) = directory else { return Ok(bucket.to_owned()) };
+    let path = std::path::absolute(&path).map_err(|source| Error::Read { path, source })?;
+    Ok(format!("file://{}", path.display()))
 }
 
 /// The flag of a dotted key: `query.max_samples` is `--query-max-samples`.

@@ -17,6 +17,7 @@ use anyhow::{Context, bail};
 use clap::{Subcommand, ValueEnum};
 use prometheus_client::registry::Registry;
 
+use crate::config;
 use crate::store::layout::TableDir;
 use crate::store::{self, Bucket, Tables};
 
@@ -97,7 +98,7 @@ struct InspectArgs {
 /// Where to look and how to answer.
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Bucket: file://DIR, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
+    /// Bucket: a directory, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
     #[arg(long, value_name = "URL", default_value = "file://./data/bucket")]
     bucket: String,
     /// How to show the answer
@@ -139,7 +140,7 @@ struct Opened {
 
 impl Opened {
     fn new(place: &Place) -> anyhow::Result<Self> {
-        let url = &place.bucket;
+        let url = &config::bucket_url(&place.bucket).context("--bucket")?;
         // Opening would make the directory: a node wants that, a reader has the wrong URL.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
