@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::alerting::Metrics;
 use crate::alerting::source::RuleFiles;
 use crate::api::http::WebConfig;
-use crate::config::{self, Config, docs, environment};
+use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::model::NodeId;
 use crate::store::Bucket;
 
@@ -23,6 +23,9 @@ enum Command {
     Check {
         /// YAML file with settings
         file: PathBuf,
+        /// Print all settings as they would be in force, and where each was set
+        #[arg(long)]
+        print: bool,
     },
     /// Print docs/configuration.md
     Docs,
@@ -32,7 +35,7 @@ enum Command {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
-        Command::Check { file } => {
+        Command::Check { file, print } => {
             let loaded = Config::load(Some(&file), &environment::of_process, &[])?;
             for warning in &loaded.warnings {
                 eprintln!("warning: {warning}");
@@ -48,7 +51,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             files
                 .groups()
                 .map_err(|why| wrong("rule_files", why.trim_start_matches("setting rule_files: ").to_owned()))?;
-            writeln!(out, "{} is valid", file.display())?;
+            match print {
+                true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,
+                false => writeln!(out, "{} is valid", file.display())?,
+            }
         }
         Command::Docs => out.write_all(docs::markdown().as_bytes())?,
     }

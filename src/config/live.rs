@@ -108,12 +108,18 @@ impl Deref for LiveConfig {
     }
 }
 
+impl From<Loaded> for LiveConfig {
+    /// A configuration that stays as it is.
+    fn from(loaded: Loaded) -> Self {
+        let again = loaded.clone();
+        Self::new(loaded, Box::new(move || Ok(again.clone())), Box::new(|_| {}))
+    }
+}
+
 impl From<Config> for LiveConfig {
     /// A configuration that stays as it is.
     fn from(config: Config) -> Self {
-        let loaded = Loaded { config, ..Loaded::default() };
-        let again = loaded.clone();
-        Self::new(loaded, Box::new(move || Ok(again.clone())), Box::new(|_| {}))
+        Loaded { config, ..Loaded::default() }.into()
     }
 }
 
