@@ -307,6 +307,10 @@ async fn can_be_spared(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiErr
 /// nodes that are there. Those that are `gone` are not among them, whether they answer or not.
 async fn give_up_silent(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let clock = &app.cluster.clock;
+    let takes = |node: &meta::Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
+    if !app.cluster.views.current().nodes.values().any(takes) {
+        return Err(conflict(format!("no other node takes replicas but {}: start or activate one first", list(gone))));
+    }
     let (others, why) =
         (|node: &meta::Node| !gone.contains(&node.id), "no shard is given up that another node may have");
     all_answer(app, &others, why).await?;
