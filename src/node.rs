@@ -40,7 +40,7 @@ use crate::api::grpc;
 use crate::api::http::{self, Front, Readiness, Shared, WebConfig};
 use crate::config::{self, Config, LiveConfig};
 use crate::env::{Clock, ClusterClock, SystemClock};
-use crate::ingest::Ingest;
+use crate::ingest::{Ingest, Shards};
 use crate::peers::Peers;
 use crate::peers::tls::Tls;
 use crate::query::{HeadServer, Queries};
@@ -122,6 +122,17 @@ async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, 
     Ok((front, stop, tokio::spawn(server), bound))
 }
 
+/// The write path, and what keeps it going.
+fn start_ingest(parts: &Parts, shards: Shards, background: &mut JoinSet<()>) -> Arc<Ingest> {
+    let ingest = Arc::new(parts.ingest(shards));
+    background.spawn(Arc::clone(&ingest.flusher).run(parts.config.flush.check_interval));
+    background.spawn(background::observe(Arc::clone(&ingest)));
+    let (me, views, peers) = (parts.me.node(), parts.meta.views.clone(), parts.meta.peers.clone());
+    background.spawn(Arc::clone(&ingest.rates).compare(me, views, peers));
+    background.spawn(background::count_active(Arc::clone(&ingest)));
+    ingest
+}
+
 /// Lets the roles of a node ask each other, and other nodes ask them.
 fn introduce(parts: &Parts, ingest: &Arc<Ingest>, queries: &Arc<Queries>, heads: HeadServer) -> anyhow::Result<()> {
     let is_new = ingest.stored.set(Arc::new(parts.stored(queries, &heads))).is_ok();
@@ -170,10 +181,7 @@ impl Node {
         let shards = parts.start_shards(&mut background).await?;
         parts.keep_horizons(&mut background);
         background.spawn(parts.copier().run());
-        let ingest = Arc::new(parts.ingest(shards.clone()));
-        background.spawn(Arc::clone(&ingest.flusher).run(parts.config.flush.check_interval));
-        background.spawn(background::observe(Arc::clone(&ingest)));
-        background.spawn(background::count_active(Arc::clone(&ingest)));
+        let ingest = start_ingest(&parts, shards.clone(), &mut background);
         let cache = parts.cache().await?;
         let heads = parts.heads(shards.clone());
         let queries = Arc::new(parts.queries(shards.clone(), heads.clone(), Arc::new(cache.clone())));
@@ -272,7 +280,7 @@ impl Node {
         no_more.abort();
         self.host.shutdown().await;
         if let Err(e) = self.cache.close().await {
-            tracing::warn!(error = %e, "cached pieces were not kept");
+            tracing::warn!(error = %e, "the cache of blocks was not kept");
         }
         tracing::info!("stopped");
         Ok(())

@@ -169,6 +169,29 @@ async fn nodes_that_have_a_part_of_the_shards_aggregate_for_each_other_and_answe
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_writes_the_samples_of_all_nodes_to_the_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(dir.path(), 3, SHARDS).await;
+    let mut ledger = Ledger::default();
+    let t = now_ms() - 60_000;
+    let apis = cluster.apis();
+    assert!(ledger.write(&apis[0], METRIC, 0..SERIES, t).await);
+    let flushed = command(&apis[2].url, &["flush"]).await;
+    assert!(flushed.status.success(), "{flushed:?}");
+    for api in &apis {
+        // Figures are a second old.
+        until("memory to be empty, and the catalog in the bucket", Duration::from_secs(10), || async {
+            let (_, metrics) = api.get("/metrics").await.unwrap();
+            let is_zero = |name: &str| metrics.lines().any(|line| line == format!("{name} 0"));
+            (is_zero("metrolith_head_samples") && is_zero("metrolith_catalog_backlog_versions")).then_some(())
+        })
+        .await;
+    }
+    check(&cluster, &ledger, t, t).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_when_nodes_are_killed_one_after_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;

@@ -26,6 +26,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a change: nodes may be waited for, then leaders, then the bucket.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The same for a flush of all nodes.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
+
 const EXAMPLES: &str = "\
 Examples:
   metrolith cluster status
@@ -84,6 +87,8 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Write the samples that are in memory to the bucket, on all nodes: before a backup, or to read them with other tools
+    Flush,
     /// Begin an epoch with another number of shards
     Reshard {
         /// How many
@@ -148,6 +153,10 @@ impl Server {
                 say(&format!("removed from the cluster: {}. It can be stopped if it still runs\n", nodes.join(", ")))?;
                 self.follow(Goal::Settled, wait, ALL_SETTLED).await
             }
+            Command::Flush => {
+                self.change("flush", Vec::new()).await?;
+                say("the bucket has all samples that were written until now\n")
+            }
             Command::Reshard { shards, wait } => {
                 self.change("reshard", vec![("shards", shards.to_string())]).await?;
                 say(&format!("began an epoch of {shards} shards, which take the series as the shards before close\n"))?;
@@ -196,7 +205,11 @@ impl Server {
     /// The `data` of an answer; an answer without one is nothing.
     async fn ask(&self, path: &str, form: Option<Vec<(&'static str, String)>>) -> anyhow::Result<Value> {
         let url = format!("{}/api/v1/{path}", self.url);
-        let timeout = if form.is_some() { CHANGE_TIMEOUT } else { TIMEOUT };
+        let timeout = match form {
+            None => TIMEOUT,
+            Some(_) if path.ends_with("/flush") => FLUSH_TIMEOUT,
+            Some(_) => CHANGE_TIMEOUT,
+        };
         let client = server::client(&self.url)?.timeout(timeout).build()?;
         let request = match &form {
             Some(form) => client.post(&url).form(form),

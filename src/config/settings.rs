@@ -260,6 +260,24 @@ section! {
         max_label_value_length: usize = 2048, within 1, 65_536;
         /// Most active series a tenant may have in the whole cluster; 0 is no limit. Known series are never refused.
         max_global_series_per_user: u64 = 2_000_000;
+        /// Most samples a second that a tenant may send to the cluster; 0 is no limit. Requests beyond it are answered 503, and senders
+        /// repeat them.
+        ingestion_rate: f64 = 0.0, within 0.0, 1e12;
+        /// Most samples of a tenant that may come at once; 0 is ten seconds of the rate.
+        ingestion_burst_size: u64 = 0;
+        /// Most write requests a second that a tenant may send to the cluster; 0 is no limit.
+        request_rate: f64 = 0.0, within 0.0, 1e12;
+        /// Most write requests of a tenant that may come at once; 0 is ten seconds of the rate.
+        request_burst_size: u64 = 0;
+        /// Whether what comes too fast is answered 429, as Mimir does, and not 503. **Prometheus drops samples that are answered 429**,
+        /// unless its `queue_config` has `retry_on_http_429`.
+        rate_limits_answer_429: bool = false;
+        /// Most series that a query may read; 0 is no limit. A series that several selectors read counts for each of them.
+        max_fetched_series_per_query: u64 = 0;
+        /// How far back queries see samples and labels; 0s is as far as there are any.
+        max_query_lookback: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
+        /// Longest time from the first to the last step of a range query; 0s is no limit.
+        max_total_query_length: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
         /// Most rules of a group that the configuration API takes; 0 is no limit.
         ruler_max_rules_per_rule_group: u64 = 0;
         /// Most groups of rules that a tenant may set by the configuration API; 0 is no limit.

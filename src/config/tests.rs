@@ -33,6 +33,15 @@ fn reads_nested_keys_and_leaves_the_rest_at_their_defaults() {
 }
 
 #[test]
+fn lines_may_end_as_on_any_system() {
+    for end in ["\n", "\r\n", "\r"] {
+        let text = ["# where it stands", "zone: b", "log:", "  level: warn", ""].join(end);
+        let config = read(&text).unwrap().0;
+        assert_eq!((config.zone.as_str(), config.log.level.directives()), ("b", "warn"), "{end:?}");
+    }
+}
+
+#[test]
 fn an_empty_file_is_all_defaults() {
     for text in ["", "\n# nothing\n", "query:\noverrides:\n"] {
         assert_eq!(read(text).unwrap().0, Config::default(), "{text:?}");
@@ -105,6 +114,19 @@ fn overrides_start_from_the_limits_of_the_file() {
     assert_eq!((other.max_global_series_per_user, other.max_label_value_length), (2_000_000, 99));
     assert!(warnings.len() == 1 && warnings[0].contains("ruler_evaluation_delay_duration"), "{warnings:?}");
     assert!(read("overrides:\n  a/b:\n    max_label_value_length: 1\n").unwrap_err().contains("line 3"));
+}
+
+#[test]
+fn overrides_are_read_as_programs_write_them_and_typos_are_reported() {
+    let text = "overrides:\n  a:\n    max_global_series_per_user: 3e+06\n    ingestion_rate: null\n  b: null\n";
+    let config = read(text).unwrap().0;
+    let limits = config.limits_of(&TenantId::new("a").unwrap());
+    assert_eq!((limits.max_global_series_per_user, limits.ingestion_rate), (3_000_000, 0.0));
+    let warnings = read("overrides:\n  a:\n    ingestion_rat: 5\n").unwrap().1;
+    assert!(
+        warnings[0].starts_with("line 3") && warnings[0].contains("did you mean \"ingestion_rate\""),
+        "{warnings:?}"
+    );
 }
 
 #[test]

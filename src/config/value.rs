@@ -120,12 +120,34 @@ macro_rules! parsed {
 }
 
 parsed! {
-    u32: "number", "a whole number";
-    u64: "number", "a whole number";
-    usize: "number", "a whole number";
+    f64: "number", "a number";
     bool: "boolean", "true or false";
     String: "text", "text";
 }
+
+macro_rules! whole {
+    ($($ty:ty)*) => {$(
+        impl Value for $ty {
+            fn set(&mut self, text: &str) -> Result<(), String> {
+                // Programs that write YAML make 3e+06 of three million.
+                let whole = || text.parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
+                let number = text.parse().ok().or_else(|| <$ty>::try_from(whole()? as u64).ok());
+                *self = number.ok_or_else(|| format!("expected a whole number, got {text:?}"))?;
+                Ok(())
+            }
+
+            fn show(&self) -> String {
+                self.to_string()
+            }
+
+            fn kind(&self) -> &'static str {
+                "number"
+            }
+        }
+    )*};
+}
+
+whole! { u32 u64 usize }
 
 impl Value for SocketAddr {
     fn set(&mut self, text: &str) -> Result<(), String> {
@@ -169,10 +191,7 @@ impl Default for LogLevel {
 impl Value for LogLevel {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let text = if text.eq_ignore_ascii_case("warning") { "warn" } else { text };
-        // A word alone is the name of a part of the program: a mistyped level would leave nothing but that.
-        let is_word = text.bytes().all(|b| b.is_ascii_alphanumeric());
-        let is_level = text.parse::<LevelFilter>().is_ok() || !is_word || text == env!("CARGO_PKG_NAME");
-        if !is_level || EnvFilter::try_new(text).is_err() {
+        if is_mistyped_level(text) || EnvFilter::try_new(text).is_err() {
             return Err(format!(
                 "expected error, warn, info, debug, trace or off, or a list of directives, got {text:?}"
             ));
@@ -188,6 +207,13 @@ impl Value for LogLevel {
     fn kind(&self) -> &'static str {
         "level"
     }
+}
+
+/// Whether a filter is a single word that is neither a level nor a module path. The log library would read it as the name of a
+/// module and turn all other logs off.
+fn is_mistyped_level(text: &str) -> bool {
+    let is_word = !text.contains([',', '=', '_', ':', '[']);
+    is_word && text.trim().parse::<LevelFilter>().is_err() && text != env!("CARGO_PKG_NAME")
 }
 
 impl Value for PathBuf {
@@ -295,6 +321,18 @@ mod tests {
     }
 
     #[test]
+    fn whole_numbers_may_be_written_as_programs_do() {
+        let mut series = 0_u64;
+        for (text, wanted) in [("7", 7), ("3e+06", 3_000_000), ("3.5e+06", 3_500_000), ("2.0", 2)] {
+            series.set(text).unwrap();
+            assert_eq!(series, wanted);
+        }
+        for wrong in ["", "1.5", "-1", "1e99", "NaN", "many"] {
+            assert!(series.set(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
     fn addresses_are_taken_as_people_write_them() {
         let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         for (text, wanted) in [("localhost:9", "127.0.0.1:9"), (":9", "0.0.0.0:9"), ("[::1]:9", "[::1]:9")] {
@@ -313,7 +351,7 @@ mod tests {
             assert!(level.set(known).is_ok(), "{known}");
         }
         assert_eq!(level.directives(), "warn");
-        for wrong in ["debugg", "loud", "info,metrolith::raft=loud"] {
+        for wrong in ["debugg", "loud", "info,metrolith::raft=loud", "info.", "ｉｎｆｏ"] {
             let error = level.set(wrong).unwrap_err();
             assert!(error.contains(wrong) && error.contains("error, warn, info, debug, trace"), "{error}");
         }

@@ -97,13 +97,19 @@ fn found(text: &str) -> Result<Found, String> {
     known.extend(["overrides", "alerting", "external_labels"].map(str::to_owned));
     let mut out = Found::default();
     // A file of nothing but comments is an empty configuration.
-    if text.lines().all(|l| l.trim().is_empty() || l.trim_start().starts_with('#')) {
+    if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(out);
     }
     let walk = Walk { place: Place::Top, known: &known, groups: &groups, out: &mut out };
     serde_saphyr::with_deserializer_from_str(text, |de| walk.deserialize(de))
-        .map_err(|e| e.without_snippet().to_string().replace(FOR_PROGRAMMERS, ""))?;
+        .map_err(|e| said_once(&e.without_snippet().to_string().replace(FOR_PROGRAMMERS, "")))?;
     Ok(out)
+}
+
+/// An error without the place that the library puts behind those that name their line themselves.
+fn said_once(error: &str) -> String {
+    let place = error.rfind(" at line ").filter(|_| error.starts_with("line "));
+    place.map_or(error, |at| &error[..at]).to_owned()
 }
 
 /// Where in the file the walk is.
@@ -182,7 +188,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
                     let key = own_name(&key).to_owned();
                     // Mimir has limits that are lists and maps.
                     let text = match self.known.contains(&format!("limits.{key}")) {
-                        true => map.next_value().map_err(|e| named(&key, &e))?,
+                        true => map.next_value::<Option<String>>().map_err(|e| named(&key, &e))?.unwrap_or_default(),
                         false => map.next_value::<IgnoredAny>().map(|_| String::new())?,
                     };
                     self.check_once(tenant.as_ref(), &key, line)?;

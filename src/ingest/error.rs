@@ -23,6 +23,20 @@ pub enum IngestError {
     /// The node is over a limit of memory or backlog.
     #[error("{0}")]
     Overloaded(String),
+    /// A tenant is over a rate of its limits.
+    #[error("{what} come faster than {setting} ({per_second} a second): send again in {wait_s} s")]
+    TooFast {
+        /// What comes too fast.
+        what: &'static str,
+        /// The limit.
+        setting: &'static str,
+        /// What it allows.
+        per_second: f64,
+        /// When there will be room, seconds.
+        wait_s: u64,
+        /// Whether the answer is to be 429.
+        is_final: bool,
+    },
     /// The shard's group could not take it.
     #[error("append to the log: {0}")]
     Raft(#[from] RaftError),
@@ -109,10 +123,19 @@ pub enum IngestError {
     Stopping,
 }
 
+impl IngestError {
+    /// When a sender is to come again, seconds, where that is known.
+    pub fn retry_after_s(&self) -> Option<u64> {
+        if let Self::TooFast { wait_s, .. } = self { Some(*wait_s) } else { None }
+    }
+}
+
 impl HasKind for IngestError {
     fn kind(&self) -> Kind {
         match self {
             Self::Decode(_, kind) | Self::Block(_, kind) | Self::Bucket(_, kind) => *kind,
+            Self::TooFast { is_final: true, .. } => Kind::Limited,
+            Self::TooFast { .. } => Kind::Unavailable,
             Self::Raft(e) => e.kind(),
             Self::Meta(e) => e.kind(),
             // A sender is to come again, whatever kept this node from knowing.

@@ -186,14 +186,19 @@ impl Flusher {
         Ok(())
     }
 
-    /// Closes every window and flushes it.
-    pub async fn flush_all(&self) -> Result<(), IngestError> {
+    /// Closes every window and flushes it; the shards of which that is done.
+    pub async fn flush_all(&self) -> Result<Vec<GroupId>, IngestError> {
         let _one = self.pass.lock().await;
+        let mut closed = Vec::new();
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
             let due = shard.windows_to_close(|_| true);
             self.close(shard, &due).await?;
+            closed.push(Arc::clone(shard));
         }
-        self.flush_closed().await
+        self.flush_closed().await?;
+        // One that was led elsewhere meanwhile was left to that node.
+        closed.retain(|shard| shard.state.read().ledger.closed.is_empty());
+        Ok(closed.iter().map(|shard| shard.group.id()).collect())
     }
 
     async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {

@@ -26,6 +26,7 @@ pub mod outcome;
 pub mod pairs;
 pub mod pipeline;
 pub mod queue;
+pub mod rates;
 pub mod receive;
 mod relief;
 pub mod reply;

@@ -20,6 +20,7 @@ use super::ingester::Request;
 use super::metrics::Metrics;
 use super::outcome::{self, Reason, Rejections, WriteOutcome};
 use super::pairs::{Dropped, Elections};
+use super::rates::Rates;
 use super::rooms::Rooms;
 use super::senders::{ClockDoubt, SenderClocks};
 use super::series_budget::SeriesBudgets;
@@ -29,6 +30,7 @@ use crate::env::Clock;
 use crate::head::WindowState;
 use crate::meta::protocol;
 use crate::model::{Batch, TenantId};
+use crate::raft::GroupId;
 
 /// Most samples that go to the shards at the same time, weighed as [`Batch::weight`] does.
 const MOST_AT_ONCE: usize = 250_000;
@@ -49,6 +51,8 @@ pub struct Ingest {
     pub elections: OnceLock<Arc<dyn Elections>>,
     /// Room.
     pub gate: Gate,
+    /// How fast tenants may send.
+    pub rates: Arc<Rates>,
     /// What the clocks of senders say of this machine's.
     pub senders: SenderClocks,
     /// Room for new series in the cluster.
@@ -82,7 +86,8 @@ impl Ingest {
         protocol: Protocol,
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
-        let began = self.clock.monotonic();
+        let (began, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
+        self.rates.admit_request(tenant, &limits)?;
         // The unpacked text, and the batch that is made of it. A body that declares nonsense is refused by the decoder.
         let unpacked = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
         pass.grow(unpacked.saturating_mul(2))?;
@@ -91,12 +96,13 @@ impl Ingest {
         // Labels that refer to a table of symbols may come to much more than the text, and so may rows of small parts.
         pass.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
         let rejected = std::mem::take(&mut decoder.rejected);
-        let limits = self.config.limits_of(tenant);
         self.compare_clock(sender, &decoder.batch, &limits)?;
         let dropped = match limits.accept_ha_samples {
             true => Box::pin(self.without_replicas(tenant, &mut decoder.batch, &limits)).await?,
             false => Dropped::default(),
         };
+        let sent = decoder.batch.samples.len() + decoder.batch.histograms.len();
+        self.rates.admit_samples(tenant, &limits, sent)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
         // Their sender shall not believe that something is wrong.
         outcome.samples += dropped.samples;
@@ -227,8 +233,8 @@ impl Ingest {
         self.distributor.append(request).await
     }
 
-    /// Closes every window and waits until the table holds it.
-    pub async fn flush_now(&self) -> Result<(), IngestError> {
+    /// Closes every window of the shards that this node leads, and waits until the table holds them; which ones these are.
+    pub async fn flush_now(&self) -> Result<Vec<GroupId>, IngestError> {
         self.flusher.flush_all().await
     }
 

@@ -39,6 +39,7 @@ use crate::ingest::distributor::{Distributor, Ways, over};
 use crate::ingest::flush::{FlushOptions, Flusher};
 use crate::ingest::gate::{Gate, GateOptions};
 use crate::ingest::history::HistoryWriter;
+use crate::ingest::rates::Rates;
 use crate::ingest::rooms::{self, Rooms};
 use crate::ingest::senders::SenderClocks;
 use crate::ingest::series_budget::SeriesBudgets;
@@ -418,6 +419,7 @@ impl Parts {
             stored: OnceLock::new(),
             flusher,
             rooms,
+            rates: Arc::new(Rates::new(Arc::clone(&self.clock))),
             senders: SenderClocks::default(),
             gate: Gate::new(gate, self.metrics.ingest.clone()),
             budgets: self.budgets.clone(),

@@ -49,7 +49,9 @@ fn long_part(what: &mut What) -> Option<(&mut Bytes, &mut u64)> {
         What::Append(request) if !request.section.is_empty() => {
             Some((&mut request.section, &mut request.uncompressed_bytes))
         }
-        What::Append(_) | What::Standings(_) | What::Room(_) | What::Retention(_) => None,
+        What::Append(_) | What::Standings(_) | What::Room(_) | What::Retention(_) | What::Rates(_) | What::Flush(_) => {
+            None
+        }
     }
 }
 

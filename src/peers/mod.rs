@@ -35,8 +35,8 @@ use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{
-    Answer, AppendReply, AppendRequest, RaftMessage, RetentionReply, RetentionRequest, RoomReply, RoomRequest,
-    StandingsRequest, answer, question,
+    Answer, AppendReply, AppendRequest, FlushReply, FlushRequest, RaftMessage, RatesReply, RatesRequest,
+    RetentionReply, RetentionRequest, RoomReply, RoomRequest, StandingsRequest, TenantRate, answer, question,
 };
 use tls::Tls;
 pub use way::{Carry, Way};
@@ -251,6 +251,22 @@ impl Peers {
         let request = RetentionRequest { tenant: tenant.as_str().to_owned() };
         match self.ask(node, question::What::Retention(request), patience).await?.what {
             Some(answer::What::Retention(RetentionReply { ms })) => Ok(Some(ms).filter(|ms| *ms > 0)),
+            _ => Err(something_else(node)),
+        }
+    }
+
+    /// Has a node say how much tenants send to it whose rate is limited.
+    pub async fn rates_of(&self, node: NodeId, patience: Duration) -> Result<Vec<TenantRate>, PeerError> {
+        match self.ask(node, question::What::Rates(RatesRequest {}), patience).await?.what {
+            Some(answer::What::Rates(RatesReply { rates })) => Ok(rates),
+            _ => Err(something_else(node)),
+        }
+    }
+
+    /// Has a node write to the bucket what the shards hold that it leads; the groups of these.
+    pub async fn flush(&self, node: NodeId, patience: Duration) -> Result<Vec<u64>, PeerError> {
+        match self.ask(node, question::What::Flush(FlushRequest {}), patience).await?.what {
+            Some(answer::What::Flush(FlushReply { groups })) => Ok(groups),
             _ => Err(something_else(node)),
         }
     }

@@ -1,4 +1,4 @@
-//! What queries may hold: bytes of one query, and of all queries of the node.
+//! What queries may hold and see: bytes of one query and of all queries of the node, and what the limits of a tenant say.
 //!
 //! *Invariants:* bytes are charged when they are taken from storage and given back when the query is over; those of columns
 //! ([`Meter`]) as soon as a column is gone. A charge that would exceed either bound fails, names the figures and changes
@@ -10,8 +10,9 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::Stopped;
+use crate::model::{Stopped, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 
 /// Bytes of all queries of the node.
@@ -28,10 +29,36 @@ impl NodeBudget {
     }
 }
 
+/// What the limits of a tenant let a query see.
+#[derive(Debug, Clone, Copy)]
+pub struct Scope {
+    /// Older samples are not there for it, milliseconds.
+    pub oldest_ms: i64,
+    /// Most series it may read.
+    pub most_series: u64,
+}
+
+impl Default for Scope {
+    fn default() -> Self {
+        Self { oldest_ms: i64::MIN, most_series: u64::MAX }
+    }
+}
+
+impl Scope {
+    /// What `limits` allow at `now`.
+    pub fn of(limits: &Limits, now_ms: i64) -> Self {
+        let lookback = limits.max_query_lookback.as_millis() as i64;
+        let oldest_ms = if lookback == 0 { i64::MIN } else { now_ms.saturating_sub(lookback) };
+        let most_series = Some(limits.max_fetched_series_per_query).filter(|most| *most > 0).unwrap_or(u64::MAX);
+        Self { oldest_ms, most_series }
+    }
+}
+
 /// Bytes of one query.
 #[derive(Debug)]
 pub struct QueryBudget {
     node: Arc<NodeBudget>,
+    scope: Scope,
     held: AtomicU64,
     peak: AtomicU64,
     limit: u64,
@@ -41,7 +68,29 @@ pub struct QueryBudget {
 impl QueryBudget {
     /// A budget of `limit` bytes within the node's, until `cancel` says stop.
     pub fn new(node: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
-        Self { node, held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
+        Self { node, scope: Scope::default(), held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
+    }
+
+    /// The same for a query that sees no more than `scope`.
+    pub fn within(mut self, scope: Scope) -> Self {
+        self.scope = scope;
+        self
+    }
+
+    /// What the query sees of a range, if anything.
+    pub fn visible(&self, range: TimeRange) -> Option<TimeRange> {
+        let oldest = self.scope.oldest_ms;
+        (range.end >= oldest).then(|| TimeRange { start: range.start.max(oldest), ..range })
+    }
+
+    /// An error if these are more series than the query may read.
+    pub fn check_series(&self, series: u64) -> Result<(), Error> {
+        let most = self.scope.most_series;
+        if series <= most {
+            return Ok(());
+        }
+        let what = format!("query reads more than {most} series (limits.max_fetched_series_per_query)");
+        Err(Error::new(Kind::Limited, what))
     }
 
     /// Takes `bytes` until the query ends.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::active::{Active, ActiveQueries, Job, QueryKind};
-use super::budget::{NodeBudget, QueryBudget};
+use super::budget::{NodeBudget, QueryBudget, Scope};
 use super::job::{Done, Interrupted};
 use super::leaf::{Leaf, TenantSource, unless_ended};
 use super::metrics::{Bypass, Metrics};
@@ -20,10 +20,11 @@ use super::places::Places;
 use super::results_cache::extent::Raster;
 use super::results_cache::{Asked, Key, ResultsCache};
 use super::slow::SlowLog;
-use crate::config::{Feature, Features};
+use crate::config::{self, Feature, Features};
 use crate::env::Clock;
-use crate::error::{HasKind, Kind};
-use crate::model::TenantId;
+use crate::error::{Error, HasKind, Kind};
+use crate::model::time::format_duration_ms;
+use crate::model::{StepGrid, TenantId};
 use crate::promql::ast::{Ast, Expr, Node};
 use crate::promql::exec::control::Limits;
 use crate::promql::exec::error::Error as EvalError;
@@ -242,6 +243,7 @@ impl Queries {
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
             request;
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
+        let (times, is_hidden) = self.permitted(&tenant, times).inspect_err(|_| self.metrics.refused(kind))?;
         let (options, most) = (self.parse_options(), self.options.limits.max_bytes / TREE_SHARE);
         let at_once = text.len() <= AT_ONCE.0 && text.matches('~').count() <= AT_ONCE.1;
         let ast = at_once
@@ -249,7 +251,7 @@ impl Queries {
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
         let engine = self.engine(lookback_ms, count_samples);
-        let wishes = Wishes { lookback, count_samples, no_cache: no_cache || partial };
+        let wishes = Wishes { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
         // A text so long that it is read later is not one that comes again and again.
         let asked = ast.as_ref().and_then(|ast| self.asked(&tenant, ast, &engine, times, wishes));
         let through = self.results.clone().zip(asked);
@@ -285,6 +287,20 @@ impl Queries {
         self.job(job, timeout, work).await.map(|Done { value: result, active }| Answered { result, active })
     }
 
+    /// The steps that the limits of a tenant let it see, and whether they hide all of them: the results cache may know those.
+    fn permitted(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
+        let Times::Range(grid) = times else { return Ok((times, false)) };
+        let limits = self.leaf.config.limits_of(tenant);
+        let oldest = Scope::of(&limits, self.clock.now_ms()).oldest_ms;
+        let hidden = (0..grid.len()).take_while(|step| grid.at(*step) < oldest).count();
+        if hidden == grid.len() {
+            return Ok((times, true));
+        }
+        let start = grid.at(hidden);
+        check_length(&limits, start, grid.end).map_err(EvalError::Storage)?;
+        Ok((Times::Range(StepGrid { start, ..grid }), false))
+    }
+
     /// What evaluates a query that may look back and count in its own way.
     pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool) -> Engine {
         let on = |feature| self.options.features.has(feature);
@@ -310,9 +326,13 @@ impl Queries {
             () if grid.len() < 2 => Err(Bypass::OneStep),
             () => engine.reach(ast, grid).map_err(Bypass::Entangled),
         };
+        let scope = Scope::of(&self.leaf.config.limits_of(tenant), self.clock.now_ms());
+        let sees_all = |reach: &i64| grid.start.saturating_sub(*reach) > scope.oldest_ms || scope.oldest_ms == i64::MIN;
+        let reach = reach.and_then(|reach| if sees_all(&reach) { Ok(reach) } else { Err(Bypass::Hidden) });
         let reach = reach.inspect_err(|why| self.metrics.bypassed(*why)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
-        let key = Key { tenant, query, raster: Raster::of(grid), lookback: wishes.lookback };
+        let key =
+            Key { tenant, query, raster: Raster::of(grid), lookback: wishes.lookback, most_series: scope.most_series };
         Some(Asked { key, text: Arc::clone(&ast.text), grid, reach })
     }
 }
@@ -355,6 +375,7 @@ impl Evaluator<'_> {
                 engine.evaluate(&plan, fetched, times, cancel, Some(budget as _))?
             }
         };
+        budget.check_series(result.stats.series_read).map_err(EvalError::Storage)?;
         self.active.spend(|s| {
             s.evaluate += self.lap.next();
             s.series += result.stats.series_read;
@@ -362,6 +383,16 @@ impl Evaluator<'_> {
         });
         Ok(result)
     }
+}
+
+/// An error if a query may not span the time from `start` to `end`.
+pub(super) fn check_length(limits: &config::Limits, start: i64, end: i64) -> Result<(), Error> {
+    let (length, most) = (end.saturating_sub(start), limits.max_total_query_length.as_millis() as i64);
+    if most == 0 || length <= most {
+        return Ok(());
+    }
+    let (length, most) = (format_duration_ms(length), format_duration_ms(most));
+    Err(Error::new(Kind::Limited, format!("query spans {length}, limits.max_total_query_length is {most}")))
 }
 
 fn checked(

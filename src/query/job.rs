@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use super::active::{Active, Job, QueryKind};
-use super::budget::QueryBudget;
+use super::budget::{QueryBudget, Scope};
 use super::frontend::Queries;
 use super::leaf::{Leaf, unless_ended};
 use crate::error::{Error, Kind};
@@ -106,7 +106,8 @@ impl Queries {
     pub fn begin(&self, job: Job) -> Arc<Active> {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
-        self.active.begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node), limit, cancel))
+        let scope = Scope::of(&self.leaf.config.limits_of(&job.tenant), now.0);
+        self.active.begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node), limit, cancel).within(scope))
     }
 
     async fn run_in_time<T, E>(

@@ -88,11 +88,12 @@ impl Leaf {
         request: &SelectRequest,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
-        let range = request.sight.range;
+        let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
+        let sight = Sight { range, ..request.sight };
         let matchers = giving_up(&request.matchers, budget);
         let mut steps = Steps::new(budget);
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-            head.select_within(matchers, request.sight, |one| steps.charge((one.bytes() + SERIES_BYTES) as u64))
+            head.select_within(matchers, sight, |one| steps.charge((one.bytes() + SERIES_BYTES) as u64))
         };
         let ask = Ask { tenant, want: Want::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(here, ask, budget, from_head).await?;
@@ -102,13 +103,14 @@ impl Leaf {
         }
         if !blocks.is_empty() {
             // Apart, as all that most selects do without: it would make every one of them larger.
-            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, request.sight, here), budget)).await?;
+            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, here), budget)).await?;
         }
         // What patterns found is worth nothing once they gave up.
         budget.check()?;
         let map = here.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
         let numbering = Numbering::new(map, tenant);
         let series = gathered.into_series(|labels| numbering.of(labels));
+        budget.check_series(series.len() as u64)?;
         Ok(SeriesSet { series, warnings: here.warnings() })
     }
 

@@ -70,6 +70,7 @@ impl Leaf {
         range: TimeRange,
         budget: &QueryBudget,
     ) -> Result<BTreeSet<Labels>, Error> {
+        let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, Labels>| {
             head.series_labels(matchers, range, |labels| found.extend([labels]))
         };
@@ -87,6 +88,7 @@ impl Leaf {
         range: TimeRange,
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
+        let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, String>| {
             head.label_names(matchers, range).into_iter().try_for_each(|name| {
                 head.pause();
@@ -108,6 +110,7 @@ impl Leaf {
         range: TimeRange,
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
+        let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, String>| {
             head.label_values(name, matchers, range, |value| found.extend([value.to_owned()]))
         };
@@ -181,6 +184,7 @@ impl Leaf {
         range: TimeRange,
         budget: &QueryBudget,
     ) -> Result<Vec<(Labels, Vec<Exemplar>)>, Error> {
+        let Some(range) = budget.visible(range) else { return Ok(Vec::new()) };
         let here = self.barrier().await;
         let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
         for matchers in selectors {

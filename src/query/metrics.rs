@@ -52,6 +52,8 @@ pub enum Bypass {
     Counted,
     /// The range has one step.
     OneStep,
+    /// The limits of the tenant hide a part of what steps look at.
+    Hidden,
     /// Steps of the query cannot be told apart.
     Entangled(Entangled),
 }

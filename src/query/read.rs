@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::active::{Active, Job};
-use super::frontend::Queries;
+use super::frontend::{Queries, check_length};
 use super::job::Done;
 use super::leaf::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusChunks};
@@ -92,6 +92,9 @@ impl Queries {
 fn select(source: &TenantSource, query: ReadQuery, active: &Active, runtime: &Handle) -> Result<SeriesSet, Error> {
     if query.range.is_empty() {
         return Ok(SeriesSet::default());
+    }
+    if let Some(range) = active.budget.visible(query.range) {
+        check_length(&source.leaf.config.limits_of(&active.job.tenant), range.start, range.end)?;
     }
     let request = SelectRequest { matchers: query.matchers, sight: query.range.into() };
     let found = runtime.block_on(source.select(&request))?;

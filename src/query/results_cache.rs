@@ -53,6 +53,8 @@ pub struct Key {
     pub raster: Raster,
     /// How far back instant selectors look, milliseconds.
     pub lookback: i64,
+    /// Most series that such a query may read: with another limit it may have no answer.
+    pub most_series: u64,
 }
 
 impl Key {

@@ -10,6 +10,7 @@ mod connections;
 mod discovery;
 mod federation;
 mod lateness;
+mod limits;
 mod operating;
 mod origins;
 mod reading;

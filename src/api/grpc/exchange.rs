@@ -14,7 +14,8 @@ use super::Roles;
 use crate::model::TenantId;
 use crate::peers::{Together, unpack};
 use crate::proto::v1::{
-    Answer, AppendRequest, Question, RetentionReply, RetentionRequest, StandingsRequest, answer, question,
+    Answer, AppendRequest, FlushReply, FlushRequest, Question, RatesReply, RatesRequest, RetentionReply,
+    RetentionRequest, StandingsRequest, answer, question,
 };
 use crate::raft::{GroupId, Host};
 
@@ -76,7 +77,24 @@ async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question:
             (None, _) => answer::What::Refusal("this node is still starting".into()),
             (_, Err(why)) => answer::What::Refusal(why),
         },
+        Some(question::What::Flush(FlushRequest {})) => flush(roles).boxed().await,
+        Some(question::What::Rates(RatesRequest {})) => match roles.get() {
+            Some(roles) => answer::What::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
+            None => answer::What::Refusal("this node is still starting".into()),
+        },
         None => answer::What::Refusal("a question of a kind unknown here: is the node of an older release?".into()),
+    }
+}
+
+/// In a task of its own: who asks may go away, and a flush must not stop between its steps.
+async fn flush(roles: Arc<OnceLock<Roles>>) -> answer::What {
+    let flushed = tokio::spawn(async move {
+        let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;
+        roles.ingest.flush_now().await.map_err(|e| e.to_string())
+    });
+    match flushed.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
+        Ok(groups) => answer::What::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
+        Err(why) => answer::What::Refusal(why),
     }
 }
 

@@ -18,7 +18,7 @@ use crate::compact::plan::Ripe;
 pub async fn flush(State(app): State<App>) -> Response {
     // In a task of its own: a client that goes away must not stop a flush between its steps.
     match tokio::spawn(async move { app.ingest.flush_now().await }).await {
-        Ok(Ok(())) => StatusCode::NO_CONTENT.into_response(),
+        Ok(Ok(_)) => StatusCode::NO_CONTENT.into_response(),
         Ok(Err(e)) => ApiError::of(&e).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("flush failed: {e}")).into_response(),
     }

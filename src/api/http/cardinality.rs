@@ -110,14 +110,14 @@ pub async fn user_limits(State(app): State<App>, Tenant(tenant): Tenant) -> Json
     let limits = app.ingest.config.limits_of(&tenant);
     Json(json!({
         "compactor_blocks_retention_period": limits.retention.as_secs(),
-        "ingestion_rate": 0,
-        "ingestion_burst_size": 0,
+        "ingestion_rate": limits.ingestion_rate,
+        "ingestion_burst_size": limits.ingestion_burst_size,
         "ingestion_burst_factor": 0,
         "max_global_series_per_user": limits.max_global_series_per_user,
         "max_global_series_per_metric": 0,
         "max_global_exemplars_per_user": 0,
         "max_fetched_chunks_per_query": 0,
-        "max_fetched_series_per_query": 0,
+        "max_fetched_series_per_query": limits.max_fetched_series_per_query,
         "max_fetched_chunk_bytes_per_query": app.ingest.config.query.max_bytes.0,
         "ruler_max_rules_per_rule_group": limits.ruler_max_rules_per_rule_group,
         "ruler_max_rule_groups_per_tenant": limits.ruler_max_rule_groups_per_tenant,

@@ -14,6 +14,7 @@ mod backfills;
 mod body;
 mod cardinality;
 mod cluster;
+mod cluster_flush;
 mod cors;
 mod exemplars;
 mod federate;
@@ -227,6 +228,7 @@ fn for_operators() -> Router<App> {
         .route("/cluster/activate", post(cluster::activate))
         .route("/cluster/remove", post(cluster::remove))
         .route("/cluster/reshard", post(cluster::reshard))
+        .route("/cluster/flush", post(cluster_flush::flush))
         .route("/active_queries", get(active::list_all))
         .route("/active_queries/{id}", delete(active::cancel_any))
         .layer(from_fn(access::administers))

@@ -528,7 +528,7 @@ paths:
   /api/v1/notifications:
     get: {tags: [prometheus], operationId: notifications, summary: No notifications, responses: *list_replies}
   /api/v1/admin/flush:
-    post: {tags: [operators], operationId: flush, summary: Closes every window and waits until the table holds them, responses: *done}
+    post: {tags: [operators], operationId: flush, summary: Writes the samples of the shards that this node leads to the bucket, and waits, responses: *done}
   /api/v1/admin/compact:
     post: {tags: [operators], operationId: compact, summary: 'Merges the blocks of every day now, ended or not, and waits; says how many', responses: *object_replies}
   /api/v1/admin/cluster/drain:
@@ -539,6 +539,8 @@ paths:
     post: {tags: [operators], operationId: cluster_remove, summary: Takes nodes out that hold no replicas any more, parameters: [{name: node, in: query, required: true, description: 'Names or ids, one each', schema: {type: array, items: {type: string}}}, {name: force, in: query, description: Even if they should still hold replicas, schema: {type: boolean}}, {name: lose_data, in: query, description: 'With `force`: even if groups that do not answer may have their last copy there', schema: {type: boolean}}, {name: fewer_copies, in: query, description: 'Even if shards have fewer copies afterwards than now and than `replication`; refused without it', schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/reshard:
     post: {tags: [operators], operationId: cluster_reshard, summary: Begins an epoch with another number of shards, parameters: [{name: shards, in: query, required: true, description: How many, schema: {type: integer, minimum: 1, maximum: 4096}}], responses: *done}
+  /api/v1/admin/cluster/flush:
+    post: {tags: [operators], operationId: cluster_flush, summary: Writes the samples of all nodes to the bucket and waits until they are there, responses: *done}
   /api/v1/admin/active_queries:
     get: {tags: [operators], operationId: all_active_queries, summary: Queries of all tenants that are not over, responses: *list_replies}
   /api/v1/admin/active_queries/{id}:

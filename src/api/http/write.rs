@@ -67,10 +67,42 @@ async fn answer(
     let work = tokio::spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
     match work.await {
         Ok(Ok(outcome)) => reply(&outcome),
-        // Some shards may have stored their part, or do so yet.
-        Ok(Err((kind @ (Kind::Unavailable | Kind::Internal), message))) => write_error(kind, message),
-        Ok(Err((kind, message))) => with_counts(write_error(kind, message), &WriteOutcome::default()),
+        Ok(Err(refused)) => refused.into_response(),
         Err(e) => write_error(Kind::Internal, format!("write request failed: {e}")),
+    }
+}
+
+/// Why nothing was stored, or perhaps not all.
+struct Refused {
+    kind: Kind,
+    message: String,
+    /// Seconds after which there is room, where that is known.
+    retry_after_s: Option<u64>,
+}
+
+impl From<(Kind, String)> for Refused {
+    fn from((kind, message): (Kind, String)) -> Self {
+        Self { kind, message, retry_after_s: None }
+    }
+}
+
+impl From<IngestError> for Refused {
+    fn from(e: IngestError) -> Self {
+        Self { kind: e.kind(), message: e.to_string(), retry_after_s: e.retry_after_s() }
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        let mut response = write_error(self.kind, self.message);
+        if let Some(seconds) = self.retry_after_s {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        }
+        match self.kind {
+            // Some shards may have stored their part, or do so yet.
+            Kind::Unavailable | Kind::Internal => response,
+            _ => with_counts(response, &WriteOutcome::default()),
+        }
     }
 }
 
@@ -80,16 +112,15 @@ async fn read_and_write(
     protocol: Protocol,
     length: Option<usize>,
     body: Body,
-) -> Result<WriteOutcome, (Kind, String)> {
+) -> Result<WriteOutcome, Refused> {
     let limit = app.ingest.max_body_bytes();
-    let says = |e: IngestError| (e.kind(), e.to_string());
-    let too_long = || (Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})"));
+    let too_long = || Refused::from((Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})")));
     if length.is_some_and(|n| n > limit) {
         return Err(too_long());
     }
-    let mut pass = app.ingest.gate.enter(length.unwrap_or(0)).map_err(says)?;
+    let mut pass = app.ingest.gate.enter(length.unwrap_or(0))?;
     let reading = async {
-        let broken = |e: axum::Error| (Kind::Invalid, format!("read body: {e}"));
+        let broken = |e: axum::Error| Refused::from((Kind::Invalid, format!("read body: {e}")));
         if length.is_some() {
             return axum::body::to_bytes(body, limit).await.map_err(broken);
         }
@@ -100,20 +131,21 @@ async fn read_and_write(
             if all.len() + piece.len() > limit {
                 return Err(too_long());
             }
-            pass.grow(piece.len()).map_err(says)?;
+            pass.grow(piece.len())?;
             all.extend_from_slice(&piece);
         }
         Ok(all.freeze())
     };
-    let late = |_| (Kind::Unavailable, format!("read body: not there after {} s", BODY_TIMEOUT.as_secs()));
+    let late =
+        |_| Refused::from((Kind::Unavailable, format!("read body: not there after {} s", BODY_TIMEOUT.as_secs())));
     let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(late)??;
     match app.ingest.write(pass, sender, tenant, protocol, &body).await {
         Err(e @ IngestError::NotTaken { .. }) => {
             // After `write.timeout` it is worth another moment to say why.
             let lack = app.cluster.lack().await.map_or_else(String::new, |lack| format!("; {lack}"));
-            Err((e.kind(), format!("{e}{lack}")))
+            Err((e.kind(), format!("{e}{lack}")).into())
         }
-        outcome => outcome.map_err(says),
+        outcome => outcome.map_err(Refused::from),
     }
 }
 

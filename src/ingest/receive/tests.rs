@@ -15,6 +15,7 @@ use crate::ingest::flush::{FlushOptions, Flusher};
 use crate::ingest::gate::{Gate, GateOptions};
 use crate::ingest::history::HistoryWriter;
 use crate::ingest::outcome::{self, Reason, Rejections};
+use crate::ingest::rates::Rates;
 use crate::ingest::rooms::Rooms;
 use crate::ingest::series_budget::SeriesBudgets;
 use crate::ingest::shard::{ShardMachine, ShardState};
@@ -102,6 +103,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
             homes: Default::default(),
             number: Default::default(),
         },
+        rates: Arc::new(Rates::new(clock())),
         senders: Default::default(),
         gate: Gate::new(bounds, metrics.clone()),
         budgets,

@@ -19,7 +19,8 @@ fn settled(until: i64) -> Settled {
 
 fn asked(start: i64, end: i64) -> Asked {
     let grid = StepGrid { start, end, step: 10 };
-    let key = Key { tenant: TenantId::anonymous(), query: "m".into(), raster: Raster::of(grid), lookback: 5 };
+    let key =
+        Key { tenant: TenantId::anonymous(), query: "m".into(), raster: Raster::of(grid), lookback: 5, most_series: 9 };
     Asked { key, text: "m".into(), grid, reach: 0 }
 }
 

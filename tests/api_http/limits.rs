@@ -1,0 +1,75 @@
+//! Limits of tenants that people bring from Mimir: rates of writes, and what queries may read.
+
+use metrolith::config::Limits;
+
+use super::requests::metric;
+use super::{Served, now_ms, seconds};
+
+const STORED: u16 = 204;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_come_too_fast_are_refused_as_the_limits_say() {
+    let dir = tempfile::tempdir().unwrap();
+    let slow = Limits { ingestion_rate: 0.001, ..Limits::default() };
+    let told = Limits { request_rate: 0.001, rate_limits_answer_429: true, ..Limits::default() };
+    let node = Served::start_with(dir.path(), &[], &[("slow", slow), ("told", told)]).await;
+    let t = now_ms();
+    for (tenant, status, setting) in [("slow", 503, "limits.ingestion_rate"), ("told", 429, "limits.request_rate")] {
+        assert_eq!(node.write_as(tenant, vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
+        let refused = node.write_as(tenant, vec![metric("second", &[(t, 1.0)])]).await;
+        assert_eq!(refused.status, status, "{}", refused.body);
+        // One sample or request in 1,000 s: 1 % of it may come at once, the rest was owed after the first.
+        let wait: u64 = refused.header("retry-after").parse().unwrap();
+        assert!((980..=991).contains(&wait), "{wait}");
+        assert!(refused.body.contains(setting), "{}", refused.body);
+        assert_eq!(node.instant_as(Some(tenant), "count({__name__=~'.+'}) == 1", t).await.matches("value").count(), 1);
+    }
+    assert_eq!(node.write(vec![metric("free", &[(t, 1.0)]); 2]).await.status, STORED);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queries_see_as_much_as_the_limits_allow() {
+    let dir = tempfile::tempdir().unwrap();
+    let (minute, now) = (60_000, now_ms());
+    let limits = Limits {
+        max_fetched_series_per_query: 2,
+        max_query_lookback: std::time::Duration::from_secs(1800),
+        max_total_query_length: std::time::Duration::from_secs(7200),
+        ..Limits::default()
+    };
+    let far = Limits { max_query_lookback: std::time::Duration::ZERO, ..limits.clone() };
+    let node = Served::start_with(dir.path(), &[], &[("team", limits), ("far", far)]).await;
+    let old = now - 50 * minute;
+    let samples = [metric("a", &[(old, 1.0), (now, 2.0)]), metric("b", &[(now, 1.0)]), metric("gone", &[(old, 1.0)])];
+    assert_eq!(node.write_as("team", samples.to_vec()).await.status, STORED);
+    let range_as = async |tenant: &str, query: &str, start: i64| {
+        let (start, end) = (seconds(start), seconds(now));
+        let parameters = [("query", query), ("start", &start), ("end", &end), ("step", "60")];
+        node.ask_as(Some(tenant), "query_range", &parameters).await
+    };
+    let range = async |query: &str, start: i64| range_as("team", query, start).await;
+    // Both ways of asking, before and after the samples are in the table.
+    for _ in 0..2 {
+        let found = range("a", now - 60 * minute).await;
+        assert_eq!((found.status, found.body.matches("\"1\"").count()), (200, 0), "{}", found.body);
+        assert_eq!(found.body.matches("\"2\"").count(), 1);
+        let steps = range("vector(7)", now - 60 * minute).await.body.matches("\"7\"").count();
+        assert_eq!(steps, 30, "steps that lie further back are left out");
+        assert_eq!(node.instant_as(Some("team"), "a or gone", old).await, "[]");
+        let names = node.ask_as(Some("team"), "label/__name__/values", &[]).await.body;
+        assert!(names.contains(r#"["a","b"]"#), "{names}");
+        node.flush().await;
+    }
+    assert_eq!(range("a", now - 121 * minute).await.status, 200, "only what is seen counts");
+    let long = range_as("far", "a", now - 121 * minute).await;
+    assert_eq!(long.status, 422);
+    assert!(long.body.contains("query spans 2h1m, limits.max_total_query_length is 2h"), "{}", long.body);
+    assert_eq!(range("a + b", now - minute).await.status, 200);
+    for query in ["a + b + a offset 1m", "{__name__=~'a|b'} or a offset 2m"] {
+        let refused = range(query, now - minute).await;
+        assert_eq!(refused.status, 422, "{query}");
+        assert!(refused.body.contains("more than 2 series (limits.max_fetched_series_per_query)"), "{}", refused.body);
+    }
+    node.stop().await;
+}
