@@ -210,6 +210,8 @@ section! {
         cache_disk_bytes: ByteSize = ByteSize::gib(4), within ByteSize(0), ByteSize::gib(65536);
         /// Age from which a file without a catalog entry counts as left behind and is removed.
         gc_age: Duration = hours(24), within hours(1), hours(48);
+        /// How often the bucket is searched for such files.
+        gc_interval: Duration = hours(6), within secs(10), hours(24);
     }
 }
 

@@ -79,11 +79,11 @@ pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views
             .map(|text| format!("# TYPE up gauge\nup 1\n{text}"))
             .and_then(|text| exposition::read(&text, now, &tenant, &target, &mut batch));
         if let Err(e) = read {
-            tracing::warn!(error = e, "own metrics cannot be read");
+            tracing::warn!(error = e, "this node's own metrics cannot be read");
             continue;
         }
         if let Err(e) = ingest.store(&tenant, &mut batch, Rejections::default()).await {
-            tracing::warn!(error = %e, "own metrics could not be stored");
+            tracing::warn!(error = %e, "this node's own metrics could not be stored");
         }
     }
 }
@@ -113,8 +113,13 @@ pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readin
     }
 }
 
-/// When the bucket is first searched for files that belong to nothing, and how often from then on: some nodes never get old.
-pub const SWEEPS: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(6 * 3600));
+/// When the bucket is first searched for files that belong to nothing: some nodes never get old.
+const FIRST_SWEEP: Duration = Duration::from_secs(600);
+
+/// When that is done if it is done every `interval`.
+pub fn sweeps(interval: Duration) -> (Duration, Duration) {
+    (interval.min(FIRST_SWEEP), interval)
+}
 
 /// Removes what dead flushes left in the bucket.
 pub struct Sweeper {
@@ -174,11 +179,11 @@ impl Sweeper {
         let before_ms = now_ms - self.age.as_millis() as i64;
         let Ok(removed) = tokio::task::spawn_blocking(move || staged::remove(&dir, before_ms)).await else { return };
         if removed.pieces > 0 {
-            tracing::info!(removed = removed.pieces, "removed pieces of dead uploads");
+            tracing::info!(removed = removed.pieces, "removed parts of incomplete uploads");
         }
         if let Some((path, e)) = removed.failure {
             let path = path.display();
-            tracing::warn!(%path, error = %e, "pieces of dead uploads not removed, next pass tries again");
+            tracing::warn!(%path, error = %e, "parts of incomplete uploads not removed, the next pass tries again");
         }
     }
 

@@ -317,7 +317,7 @@ impl Parts {
             meta: self.meta.clone(),
             clock: Arc::clone(&self.clock),
             age: self.config.store.gc_age,
-            waits: background::SWEEPS,
+            waits: background::sweeps(self.config.store.gc_interval),
             metrics: self.metrics.store.clone(),
         }
     }
