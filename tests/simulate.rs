@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrolith::testkit::sim::{Options, Outcome, Planted, run, without_a_shard, without_meta};
+use metrolith::testkit::sim::{Options, Outcome, Planted, run, sizes_over_days, without_a_shard, without_meta};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -172,6 +172,28 @@ fn rules_go_on_after_a_shard_had_no_majority_for_five_minutes() {
 }
 
 #[test]
+fn a_bucket_stays_as_large_as_the_retention_asks_for() {
+    if number::<u64>("METROLITH_SEED").is_some() {
+        return;
+    }
+    for expires in [true, false] {
+        let mut sizes = [0; 2];
+        let outcome = simulate(async {
+            let (outcome, found) = sizes_over_days(expires).await;
+            sizes = found;
+            outcome
+        });
+        assert!(outcome.violations.is_empty(), "{outcome:?}");
+        let [third, fifth] = sizes;
+        println!(
+            "third day {third} B, fifth day {fifth} B, {}",
+            if expires { "kept for 2 h" } else { "kept for good" }
+        );
+        assert!(third > 0 && expires == (fifth < third + third / 4), "{third} {fifth}");
+    }
+}
+
+#[test]
 fn a_seed_goes_the_same_way_every_time() {
     for seed in [3, 4] {
         let (once, again) = (elsewhere(seed, 5, ""), elsewhere(seed, 5, ""));
@@ -182,7 +204,12 @@ fn a_seed_goes_the_same_way_every_time() {
 
 /// Seeds until a planted mistake is noticed by one of `invariants`; `likely` is the first, to save time.
 fn noticed(planted: &str, likely: u64, invariants: &[&str]) {
-    let seeds: Vec<_> = (likely..likely + 40).map(|seed| (seed, SECONDS)).collect();
+    noticed_in(SECONDS, planted, likely, invariants);
+}
+
+/// The same with seeds of so many seconds.
+fn noticed_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
+    let seeds: Vec<_> = (likely..likely + 40).map(|seed| (seed, seconds)).collect();
     for some in seeds.chunks(2) {
         let verdicts = all(some, planted);
         let said = verdicts.iter().flat_map(|v| &v.violations);
@@ -236,6 +263,11 @@ fn a_decision_that_a_new_owner_does_not_write_again_is_noticed() {
 #[test]
 fn slots_by_the_own_clock_are_noticed() {
     noticed("slots-by-own-clock", 2, &["slots_have_come", "goes_on"]);
+}
+
+#[test]
+fn samples_that_expire_by_the_clock_of_one_node_are_noticed() {
+    noticed_in(60, "expired-by-one-clock", 7, &["samples_are_kept"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use object_store::ObjectStore;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -48,6 +49,11 @@ impl SimBucket {
         Tables::new(Bucket::over(self.store.clone(), "memory://"), Metrics::default())
     }
 
+    /// Bytes of all objects in a directory.
+    pub(super) async fn size(&self, dir: &Path) -> Result<u64, object_store::Error> {
+        self.store.list(Some(dir)).map_ok(|object| object.size).try_fold(0, async |all, size| Ok(all + size)).await
+    }
+
     pub(super) fn heal(&self) {
         self.refused.store(0, Ordering::Relaxed);
         self.way_us.store(NEAR_US, Ordering::Relaxed);
@@ -62,7 +68,11 @@ pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
         false => Fault::Before,
     };
     let way = move || Duration::from_micros(pacing.rng.below(pacing.bucket.way_us.load(Ordering::Relaxed) + 1));
-    let written = move |key: &Path| dating.bucket.written.lock().get(key).copied();
+    let written = move |key: &Path| {
+        let written = dating.bucket.written.lock().get(key).copied();
+        // A clock that is never behind that of a node leaves the word to the node.
+        if dating.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { written }
+    };
     Faulty::in_time(Arc::clone(&world.bucket.store), plan, way, written)
 }
 

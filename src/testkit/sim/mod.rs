@@ -9,6 +9,7 @@
 mod bucket;
 mod clock;
 mod disk;
+mod expiring;
 mod faults;
 mod founding;
 mod history;
@@ -60,11 +61,13 @@ pub enum Planted {
     SlotsByOwnClock,
     /// A rule ends a series that another one of its group gives.
     LivingSeriesEnded,
+    /// Samples expire by the clock of one node.
+    ExpiredByOneClock,
 }
 
 impl Planted {
     /// All of them, by name.
-    pub const ALL: [(&str, Self); 10] = [
+    pub const ALL: [(&str, Self); 11] = [
         ("ack-before-sync", Self::AckBeforeSync),
         ("skipped-read-index", Self::SkippedReadIndex),
         ("vote-not-synced", Self::VoteNotSynced),
@@ -75,6 +78,7 @@ impl Planted {
         ("not-written-again", Self::NotWrittenAgain),
         ("slots-by-own-clock", Self::SlotsByOwnClock),
         ("living-series-ended", Self::LivingSeriesEnded),
+        ("expired-by-one-clock", Self::ExpiredByOneClock),
     ];
 
     /// Whether a cluster must have rules to notice it.
@@ -177,6 +181,26 @@ pub async fn without_meta(seed: u64) -> Outcome {
     end(&world, clients).await
 }
 
+/// How much of the bucket a tenant takes at most, bytes, on the third day and on the fifth. Its samples are kept for two hours, or for
+/// good. The runtime must be of one thread, its time paused.
+pub async fn sizes_over_days(expires: bool) -> (Outcome, [u64; 2]) {
+    let seed = (1..).find(|seed| expiring::is_in(*seed) == expires && !world::has_compared_clocks(*seed));
+    let world = calm(seed.unwrap_or_default()).await;
+    let client = tokio::spawn(expiring::run(world.clone()));
+    let mut sizes = [0; 2];
+    let began = world.now_ms();
+    loop {
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        let day = (world.now_ms() - began) / 86_400_000;
+        match (day, expiring::size(&world).await) {
+            (5.., _) => return (end(&world, vec![client]).await, sizes),
+            (2, size) => sizes[0] = size.max(sizes[0]),
+            (4, size) => sizes[1] = size.max(sizes[1]),
+            _ => {}
+        }
+    }
+}
+
 /// Ends what goes on, and looks at what is left.
 async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> Outcome {
     world.stop();
@@ -198,6 +222,9 @@ pub async fn run(options: Options) -> Outcome {
     tasks.push(tokio::spawn(operator::reshard(world.clone())));
     tasks.push(tokio::spawn(faults::lulls(world.clone())));
     tasks.extend(rules::clients(&world));
+    if world.has_expiring {
+        tasks.push(tokio::spawn(expiring::run(world.clone())));
+    }
     faults::run(&world, Duration::from_secs(options.seconds)).await;
     world.heal();
     invariants::liveness::check(&world).await;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::bucket::SimBucket;
 use super::clock::SimClock;
+use super::expiring;
 use super::founding;
 use super::history::History;
 use super::invariants::{
@@ -61,6 +62,8 @@ pub(super) struct World {
     pub(super) config: LiveConfig,
     /// Whether nodes compare their clocks; then time passes on the wall as it does elsewhere.
     pub(super) compares_clocks: bool,
+    /// Whether samples of a tenant expire.
+    pub(super) has_expiring: bool,
     /// A clock that is never wrong.
     clock: SimClock,
     pub(super) history: Mutex<History>,
@@ -94,7 +97,12 @@ pub(super) fn first_groups() -> impl Iterator<Item = GroupId> {
     (0..GROUPS).map(|shard| shard_group(EPOCH, ShardId(shard)))
 }
 
-fn config(seed: u64, compares_clocks: bool) -> Config {
+/// Whether the clocks of a seed are those of real nodes.
+pub(super) fn has_compared_clocks(seed: u64) -> bool {
+    SeededRng::new(seed ^ 0xC10C).below(3) == 0
+}
+
+fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     let mut config = Config { replace_after: Duration::from_secs(8), ..Config::default() };
     config.write.timeout = Duration::from_secs(5);
     config.alerting = rules::alerting();
@@ -114,6 +122,8 @@ fn config(seed: u64, compares_clocks: bool) -> Config {
     }
     let limited = Limits { max_global_series_per_user: SERIES_LIMIT, ..config.limits.clone() };
     config.overrides.insert(limited_tenant(), limited);
+    let expiring = has_expiring.then(|| expiring::limits(&config.limits)).flatten();
+    config.overrides.extend(expiring);
     config
 }
 
@@ -123,7 +133,9 @@ impl World {
         let network = Network::new(rng.next_u64());
         let slowness = if rng.below(3) == 0 { 20_000 } else { DISK_US };
         let breaks_rules = options.planted.is_some_and(Planted::is_about_rules);
-        let compares_clocks = SeededRng::new(options.seed ^ 0xC10C).below(3) == 0 || breaks_rules;
+        let expires_early = options.planted == Some(Planted::ExpiredByOneClock);
+        let compares_clocks = (has_compared_clocks(options.seed) && !expires_early) || breaks_rules;
+        let has_expiring = expiring::is_in(options.seed) || expires_early;
         let clock = || SimClock::new(compares_clocks);
         let nodes: BTreeMap<u64, Node> =
             (1..=NODES).map(|id| (id, Node::new(rng.next_u64(), slowness, clock()))).collect();
@@ -131,6 +143,9 @@ impl World {
             let skews = SeededRng::new(options.seed ^ 0x5CE3);
             let skew = |node: &Node| node.clock.skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
             nodes.values().take(SKEWED).for_each(skew);
+        }
+        if expires_early {
+            nodes.values().for_each(|node| node.clock.skew(expiring::AHEAD_MS));
         }
         let aim = [0, 2, 20][rng.below(3) as usize].max(if breaks_rules { 20 } else { 0 });
         let bucket = SimBucket::new();
@@ -142,8 +157,9 @@ impl World {
             nodes,
             bucket,
             tables,
-            config: config(options.seed, compares_clocks).into(),
+            config: config(options.seed, compares_clocks, has_expiring).into(),
             compares_clocks,
+            has_expiring,
             clock: clock(),
             history: Mutex::default(),
             leaders: Mutex::default(),

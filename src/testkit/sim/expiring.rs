@@ -1,0 +1,88 @@
+//! A client whose samples are kept for two hours: none of them goes before its time, whatever the clocks of the nodes show.
+//!
+//! *Invariants:* it is there in some seeds only, and draws from randomness of its own: the others go as they went without it.
+//!
+//! *Not here:* that blocks go once their time is over (`compact::expiry`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::node::Running;
+use super::workload::{PATIENCE, select_of};
+use super::world::{NODES, World};
+use crate::config::Limits;
+use crate::env::{Rng, SeededRng};
+use crate::ingest::exposition::push;
+use crate::ingest::outcome::Rejections;
+use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
+use crate::store::layout::{self, Spelling, TableDir};
+
+/// How long its samples are kept.
+const KEPT: Duration = Duration::from_secs(2 * 3600);
+/// Between two samples.
+const PACE: Duration = Duration::from_millis(100);
+/// By how much clocks are ahead where samples expire by one of them, milliseconds.
+pub(super) const AHEAD_MS: i64 = 3_600_000;
+const NAME: &str = "expiring";
+
+/// The tenant, and what it may do.
+pub(super) fn limits(limits: &Limits) -> Option<(TenantId, Limits)> {
+    Some((TenantId::new(NAME).ok()?, Limits { retention: KEPT, ..limits.clone() }))
+}
+
+/// Whether a seed has this client.
+pub(super) fn is_in(seed: u64) -> bool {
+    SeededRng::new(seed ^ 0xE0_9172).below(4) == 0
+}
+
+/// Bytes that its samples take in the bucket, with all that is kept about them.
+pub(super) async fn size(world: &World) -> u64 {
+    let Some((tenant, _)) = limits(&Limits::default()) else { return 0 };
+    let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, Spelling::At))).await;
+    size.inspect_err(|e| world.violated("bucket_is_listed", e.to_string())).unwrap_or_default()
+}
+
+/// Works until the world stops.
+pub(super) async fn run(world: Arc<World>) {
+    let (Some((tenant, _)), rng) = (limits(&Limits::default()), SeededRng::new(world.options.seed ^ 0xE0_9173)) else {
+        return;
+    };
+    let mut acked = BTreeSet::new();
+    while !world.is_stopped() {
+        tokio::time::sleep(PACE).await;
+        world.lull().await;
+        let (t, node) = (world.now_ms(), 1 + rng.below(NODES));
+        let Some(running) = world.running(node) else { continue };
+        if rng.below(3) > 0 {
+            if write(&running, &tenant, t).await {
+                acked.insert(t);
+            }
+            continue;
+        }
+        let matcher = Matcher::equal("__name__", NAME);
+        let read = select_of(&running, tenant.clone(), matcher, TimeRange::all());
+        let Ok(Ok(read)) = tokio::time::timeout(PATIENCE, read).await else { continue };
+        if !running.alive.load(Ordering::Relaxed) {
+            continue;
+        }
+        let found: BTreeSet<i64> = read.iter().flat_map(|(_, samples)| samples).map(|(t, _)| *t).collect();
+        // Time goes on while the node answers.
+        let kept_from = world.now_ms() - KEPT.as_millis() as i64;
+        acked = acked.split_off(&kept_from);
+        if let Some(gone) = acked.range(..=t).find(|t| !found.contains(t)) {
+            let age = (world.now_ms() - gone) / 60_000;
+            world.violated("samples_are_kept", format!("node {node}: a sample is gone after {age} min"));
+        }
+    }
+}
+
+/// Whether a sample was stored.
+async fn write(running: &Running, tenant: &TenantId, t: i64) -> bool {
+    let mut batch = Batch::default();
+    push(&mut batch, tenant, &Labels::from_pairs([("__name__", NAME)]), SampleRow { t, v: 1.0, start: 0 });
+    let stored = running.ingest.store(tenant, &mut batch, Rejections::default());
+    let stored = tokio::time::timeout(PATIENCE, stored).await;
+    matches!(stored, Ok(Ok(outcome)) if outcome.samples == 1) && running.alive.load(Ordering::Relaxed)
+}
