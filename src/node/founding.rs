@@ -71,7 +71,7 @@ impl Gathering {
         if request.join != self.list {
             let there = request.join.join(",");
             let text = format!("this node waits to join {here} itself, {node} was told {there}: their lists differ");
-            tracing::warn!(node, there, here, "a node waits with another list of nodes, no cluster is made with it");
+            tracing::warn!(node, there, here, "another node has another setting join: no cluster is created with it");
             return text;
         }
         let mut missing = self.missing.lock();

@@ -155,7 +155,7 @@ impl Reconciler {
             && let Some(placement) = placement::place_alerting(state, &live, &mut fresh)
         {
             match self.meta.propose(Command::FoundAlerting(placement)).await {
-                Ok(_) => tracing::info!("rules and alerts have a group now"),
+                Ok(_) => tracing::info!("created the group of rules and alerts"),
                 Err(e) => tracing::debug!(error = %e, "rules and alerts have no group yet"),
             }
             return true;

@@ -85,7 +85,7 @@ impl WebConfig {
                 }
                 Ok(_) => before = None,
                 Err(e) if before.as_ref() != Some(&e) => {
-                    tracing::error!(error = %e, "the web configuration is wrong, what was in force stays so");
+                    tracing::error!(error = %e, "the web configuration file is wrong, the one before stays in force");
                     before = Some(e);
                 }
                 Err(_) => {}
