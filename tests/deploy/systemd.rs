@@ -11,24 +11,35 @@ fn service(key: &str) -> Vec<String> {
     section.lines().filter_map(|line| Some(line.strip_prefix(key)?.strip_prefix('=')?.to_owned())).collect()
 }
 
-/// The arguments with which the unit starts the program when it reads this environment file.
-fn arguments(env: &str) -> Vec<String> {
-    let env = text(env);
-    let mut flags = env.lines().filter_map(|line| line.strip_prefix("METROLITH_FLAGS=\"")?.strip_suffix('"'));
-    let flags = flags.next().unwrap();
+/// The arguments that the unit passes for this value of `METROLITH_FLAGS`.
+fn arguments(flags: &str) -> Vec<String> {
     let start = service("ExecStart").remove(0).replace("$METROLITH_FLAGS", flags);
     let mut words = start.split(' ').map(str::to_owned);
-    assert_eq!(words.next().as_deref(), Some("/usr/local/bin/metrolith"));
+    assert_eq!(words.next().as_deref(), Some("metrolith"), "systemd searches /usr/local/bin and /usr/bin");
     words.collect()
 }
 
+/// The configuration of a node that the unit starts with this file in /etc/metrolith.
+fn node_of(file: &str) -> Config {
+    let flags = "--config /etc/metrolith/metrolith.yaml";
+    assert_eq!(service("Environment"), [format!("\"METROLITH_FLAGS={flags}\"")]);
+    configured(&arguments(flags), Some(file))
+}
+
 #[test]
-fn one_node_and_the_nodes_of_a_cluster_start_with_flags_that_exist() {
-    let alone = configured(&arguments("systemd/one-node.env"), None);
+fn flags_in_the_environment_file_work_without_a_configuration_file() {
+    let node = configured(&arguments("--http 0.0.0.0:9009"), None);
+    assert!(node.http.ip().is_unspecified());
+    assert_eq!(node.data_dir.to_str(), Some(DATA));
+}
+
+#[test]
+fn one_node_and_the_nodes_of_a_cluster_start_with_settings_that_exist() {
+    let alone = node_of("systemd/metrolith.yaml");
     assert!(alone.join.is_empty() && alone.http.ip().is_unspecified());
     assert_eq!((alone.data_dir.to_str(), alone.bucket), (Some(DATA), format!("file://{DATA}/bucket")));
 
-    let first = configured(&arguments("systemd/cluster.env"), None);
+    let first = node_of("systemd/cluster.yaml");
     let nodes: Vec<Config> = first
         .join
         .split(',')
@@ -36,6 +47,26 @@ fn one_node_and_the_nodes_of_a_cluster_start_with_flags_that_exist() {
         .collect();
     assert_eq!(first.grpc_advertise, nodes[0].grpc_advertise, "the file is that of the first node");
     assert_one_cluster(&nodes);
+}
+
+#[test]
+fn settings_that_are_commented_out_exist() {
+    for (file, settings) in [("metrolith.yaml", 5), ("cluster.yaml", 1)] {
+        let text = text(&format!("systemd/{file}"));
+        assert_eq!(
+            text.lines().filter(|line| line.starts_with('#') && line.ends_with(':')).count(),
+            settings,
+            "{file}"
+        );
+        // Sentences begin with a blank.
+        let all = text.lines().map(|line| {
+            line.strip_prefix('#').filter(|rest| !rest.starts_with(' ') || rest.starts_with("  ")).unwrap_or(line)
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, all.collect::<Vec<_>>().join("\n")).unwrap();
+        let loaded = Config::load(Some(file.path()), &|_| None, &[]).unwrap();
+        assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
+    }
 }
 
 #[test]
@@ -55,7 +86,8 @@ fn systemd_understands_the_unit_and_finds_little_exposed() {
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("metrolith.service");
     // It wants to see the program.
-    let text = text("systemd/metrolith.service").replace("/usr/local/bin/metrolith", env!("CARGO_BIN_EXE_metrolith"));
+    let text = text("systemd/metrolith.service")
+        .replace("ExecStart=metrolith", concat!("ExecStart=", env!("CARGO_BIN_EXE_metrolith")));
     std::fs::write(&unit, text).unwrap();
     let unit = unit.to_str().unwrap();
     for arguments in
