@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Fetches what the end-to-end tests compare Metrolith with, into target/tools: Debian's Prometheus, its node exporter, its
-# Alertmanager and VictoriaMetrics, Chromium, and a Python with DuckDB, deltalake, Polars, a client of the
+# Alertmanager and VictoriaMetrics, Chromium, Helm, and a Python with DuckDB, deltalake, Polars, a client of the
 # API and the schemas of Kubernetes. Nothing is installed on the machine, no service is started.
 # Safe to run again: what is there stays. Tests look in PATH first, then in target/tools.
 set -euo pipefail
@@ -42,6 +42,16 @@ END
   chmod +x "$tools/root/usr/bin/chromium.new" && mv "$tools/root/usr/bin/chromium.new" "$tools/root/usr/bin/chromium"
 }
 fetch_chromium
+
+# Debian has no Helm; conda-forge does.
+if ! command -v helm >/dev/null && [ ! -x "$tools/helm/bin/helm" ]; then
+  if command -v micromamba >/dev/null; then
+    echo "tools: fetching helm"
+    micromamba create -q -y -p "$tools/helm" -c conda-forge kubernetes-helm >/dev/null
+  else
+    echo "tools: there is no micromamba to fetch helm with: install Helm to test the chart"
+  fi
+fi
 
 if ! "$tools/venv/bin/python" -c 'import duckdb, deltalake, pyarrow, polars, prometheus_api_client, kubernetes_validate' 2>/dev/null; then
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"

@@ -9,5 +9,8 @@ bucket: s3://metrics/metrolith
 enable_admin_api: true
 # TLS between the pods, with the secret that statefulset.yaml mounts.
 # grpc_tls: {cert_file: /etc/metrolith-tls/tls.crt, key_file: /etc/metrolith-tls/tls.key, ca_file: /etc/metrolith-tls/ca.crt, server_name: metrolith.internal}
+# The metrics are scraped: pods are annotated for that.
+self_monitoring:
+  enabled: false
 log:
   format: json

@@ -4,6 +4,7 @@
 
 mod compose;
 mod founding;
+mod helm;
 mod image;
 mod kubernetes;
 mod monitoring;

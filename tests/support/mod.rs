@@ -35,7 +35,7 @@ pub fn root() -> &'static Path {
 /// A program from `PATH`, or from `target/tools` where `scripts/tools.sh` puts it.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let fetched = ["root/usr/bin", "venv/bin"].map(|dir| root().join("target/tools").join(dir));
+    let fetched = ["root/usr/bin", "venv/bin", "helm/bin"].map(|dir| root().join("target/tools").join(dir));
     let found = std::env::split_paths(&path).chain(fetched).map(|dir| dir.join(name)).find(|file| file.is_file());
     if found.is_none() {
         missing(name);

@@ -1,0 +1,7 @@
+apiVersion: v2
+name: metrolith
+description: Three nodes of Metrolith, a long-term store for Prometheus metrics, over a bucket
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+kubeVersion: ">=1.30.0-0"

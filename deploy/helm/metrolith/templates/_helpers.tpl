@@ -1,0 +1,21 @@
+{{/* The name of everything in the release, and the label by which its pods are selected. */}}
+{{- define "metrolith.name" -}}
+{{- $name := .Release.Name -}}
+{{- if not (contains .Chart.Name $name) }}{{ $name = printf "%s-%s" $name .Chart.Name }}{{ end -}}
+{{- $name | trunc 45 | trimSuffix "-" -}}
+{{- end }}
+
+{{/* What all nodes are told. The list of nodes is the same for each: the first one makes the cluster once the others wait for it. */}}
+{{- define "metrolith.config" -}}
+{{- $name := include "metrolith.name" . -}}
+{{- $join := list -}}
+{{- range until (max 1 (int .Values.replicas) | int) -}}
+{{- $join = append $join (printf "%s-%d.%s-peers:9095" $name . $name) -}}
+{{- end -}}
+{{- $fixed := dict "data_dir" "/var/lib/metrolith" "http" "0.0.0.0:9009" "grpc" "0.0.0.0:9095" "bucket" .Values.bucket "join" (join "," $join) -}}
+{{- if .Values.tlsSecret -}}
+{{- $tls := "/etc/metrolith-tls" -}}
+{{- $_ := set $fixed "grpc_tls" (dict "cert_file" (printf "%s/tls.crt" $tls) "key_file" (printf "%s/tls.key" $tls) "ca_file" (printf "%s/ca.crt" $tls) "server_name" .Values.tlsServerName) -}}
+{{- end -}}
+{{- toYaml (mergeOverwrite (deepCopy .Values.config) $fixed) -}}
+{{- end }}

@@ -1,0 +1,81 @@
+//! The chart: what it makes by default is what `deploy/kubernetes` has, and its settings are those of the program.
+
+use std::collections::BTreeMap;
+use std::process::{Command, Output};
+
+use serde_json::Value;
+
+use super::*;
+
+fn helm(arguments: &[&str]) -> Option<Output> {
+    let helm = support::tool("helm")?;
+    Some(Command::new(helm).args(arguments).output().unwrap())
+}
+
+/// The objects of a release, by kind and name.
+fn objects(values: &[&str]) -> Option<BTreeMap<(String, String), Value>> {
+    let chart = path("helm/metrolith");
+    let made = helm(&[&["template", "metrolith", chart.to_str().unwrap()], values].concat())?;
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let text = String::from_utf8(made.stdout).unwrap();
+    let documents = text.split("\n---\n").filter(|part| part.contains("kind:"));
+    let objects = documents.map(|part| serde_saphyr::from_str(part.trim_start_matches("---\n")).unwrap());
+    Some(objects.map(|object: Value| (key(&object), object)).collect())
+}
+
+fn key(object: &Value) -> (String, String) {
+    (string(object, "/kind").to_owned(), string(object, "/metadata/name").to_owned())
+}
+
+/// What the pods of a release are told.
+fn config(objects: &BTreeMap<(String, String), Value>) -> Config {
+    let map = &objects[&("ConfigMap".to_owned(), "metrolith".to_owned())];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, string(map, "/data/metrolith.yaml")).unwrap();
+    Config::load(Some(file.path()), &|_| None, &[]).unwrap().config
+}
+
+#[test]
+fn the_chart_makes_what_the_manifests_have() {
+    let Some(made) = objects(&["--set", "image.repository=metrolith"]) else { return };
+    let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
+    let files = strings(&kustomization, "/resources");
+    let manifests: Vec<Value> = files.iter().flat_map(|file| yaml(&format!("kubernetes/{file}"))).collect();
+    assert_eq!(made.len(), manifests.len() + 1, "and the configuration");
+    for manifest in manifests {
+        let mut object = made[&key(&manifest)].clone();
+        let annotations = object.pointer_mut("/spec/template/metadata/annotations");
+        if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
+            assert!(annotations.remove("checksum/config").is_some());
+        }
+        assert_eq!(object, manifest);
+    }
+    let file = Config::load(Some(&path("kubernetes/metrolith.yaml")), &|_| None, &[]).unwrap().config;
+    assert_eq!(config(&made).to_yaml(), file.to_yaml());
+}
+
+#[test]
+fn settings_secrets_and_sizes_come_from_the_values() {
+    let values =
+        ["replicas=5", "tlsSecret=certs", "config.limits.retention=400d", "config.overrides.team.retention=30d"];
+    let values: Vec<&str> = values.iter().flat_map(|value| ["--set", value]).collect();
+    let Some(made) = objects(&values) else { return };
+    let config = config(&made);
+    assert_eq!(config.join.split(',').count(), 5);
+    assert_eq!(config.grpc_tls.cert_file, "/etc/metrolith-tls/tls.crt");
+    assert_eq!((config.limits.retention.as_secs(), config.overrides.len()), (400 * 86_400, 1));
+    let set = &made[&("StatefulSet".to_owned(), "metrolith".to_owned())];
+    assert_eq!(string(set, "/spec/template/spec/volumes/1/secret/secretName"), "certs");
+}
+
+#[test]
+fn helm_finds_nothing_wrong_and_refuses_values_that_do_not_exist() {
+    let chart = path("helm/metrolith");
+    let chart = chart.to_str().unwrap();
+    let Some(lint) = helm(&["lint", "--strict", chart]) else { return };
+    assert!(lint.status.success(), "{}", String::from_utf8_lossy(&lint.stdout));
+    let mistyped = helm(&["template", "metrolith", chart, "--set", "replica=3"]).unwrap();
+    assert!(!mistyped.status.success() && String::from_utf8_lossy(&mistyped.stderr).contains("replica"));
+    let version = yaml("helm/metrolith/Chart.yaml").remove(0);
+    assert_eq!(string(&version, "/appVersion"), env!("CARGO_PKG_VERSION"));
+}
