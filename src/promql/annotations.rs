@@ -1,30 +1,30 @@
-//! What a query's author should know although the query did not fail: warnings and infos.
+//! Annotations: the warnings and infos returned with a successful query.
 //!
-//! *Invariants:* of annotations with the same text only one is kept, wherever in the query they arose: the one added
-//! last gives the position. What they take is bounded ([`MOST_BYTES`]), also where each of a million series has its own.
+//! *Invariants:* annotations are deduplicated by severity and text, and the last one added determines the position.
+//! Memory is limited to [`MAX_BYTES`], even if each of a million series has its own annotation.
 //!
-//! *Not here:* the texts (each evaluating module words its own), where they go in an answer (`api`).
+//! *Not here:* the texts (defined by the modules that raise them), their encoding in responses (`api`).
 
 use std::collections::BTreeMap;
 
 use super::position::{LineCol, Span};
 use crate::model::number::{format_g, format_g_precision};
 
-/// Most annotations of each severity in an API answer.
+/// Maximum annotations per severity in an API response.
 pub const API_LIMIT: usize = 10;
 
-/// Most bytes of texts that are kept; of those left out only the number is known.
+/// Maximum total size of stored annotations. Further ones are only counted.
 const MOST_BYTES: usize = 4 << 20;
 
-/// What an annotation takes besides its text, about.
+/// Approximate overhead per annotation, excluding its text.
 const ENTRY_BYTES: usize = 128;
 
 /// How serious an annotation is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Severity {
-    /// The answer is probably not what was meant.
+    /// The result is probably not the intended one.
     Warning,
-    /// The answer may be worth a second look.
+    /// The result may be worth checking.
     Info,
 }
 
@@ -44,14 +44,14 @@ impl Severity {
     }
 }
 
-/// Collected annotations.
+/// A deduplicated set of annotations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Annotations {
-    /// By severity and text without prefix and position. Annotations of storage have no position and no prefix.
+    /// Keyed by severity and text, without prefix or position. Storage warnings never have either.
     entries: BTreeMap<(Severity, Box<str>), Origin>,
-    /// Bytes of them.
+    /// Approximate size of `entries`.
     bytes: usize,
-    /// Warnings and infos that had no room.
+    /// Number of warnings and infos dropped because of the size limit.
     left_out: [usize; 2],
 }
 
@@ -61,16 +61,16 @@ enum Origin {
     Expression(Span, Option<ForcedMonotonicity>),
 }
 
-/// How much the buckets of a classic histogram had to be corrected; the same finding of several steps is merged.
+/// Corrections made to the buckets of a classic histogram, merged across steps.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ForcedMonotonicity {
-    /// First and last step concerned, milliseconds.
+    /// Timestamps of the first and last affected step, in milliseconds.
     pub steps: (i64, i64),
     /// Lowest and highest upper bound of a corrected bucket.
     pub buckets: (f64, f64),
     /// Largest correction.
     pub max_diff: f64,
-    /// Number of samples concerned.
+    /// Number of affected samples.
     pub samples: u64,
 }
 
@@ -84,17 +84,15 @@ impl ForcedMonotonicity {
 }
 
 impl Annotations {
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether what both say, both say about the same place: otherwise the place to name depends on who spoke last.
+    /// Whether annotations present in both sets have the same spans. If not, positions depend on the merge order.
     pub fn agrees(&self, other: &Annotations) -> bool {
         let place = |origin: &Origin| match origin {
             Origin::Storage => None,
@@ -104,12 +102,12 @@ impl Annotations {
         few.entries.iter().all(|(key, origin)| many.entries.get(key).is_none_or(|o| place(o) == place(origin)))
     }
 
-    /// Whether none was left out.
+    /// Whether no annotation was dropped.
     pub fn is_whole(&self) -> bool {
         self.left_out == [0; 2]
     }
 
-    /// All of them with their places, if that is all that is to be known of them.
+    /// Lists all annotations with their spans; `None` if any was dropped, came from storage or carries extra data.
     pub fn plain(&self) -> Option<Vec<(Severity, &str, Span)>> {
         let each = self.entries.iter().map(|((severity, text), origin)| match origin {
             Origin::Expression(span, None) => Some((*severity, &**text, *span)),
@@ -137,12 +135,12 @@ impl Annotations {
         self.insert(key, Origin::Expression(span, Some(found)));
     }
 
-    /// Adds a warning of storage: it is shown as it is.
+    /// Adds a storage warning, which is rendered verbatim.
     pub fn storage_warning(&mut self, text: impl Into<Box<str>>) {
         self.insert((Severity::Warning, text.into()), Origin::Storage);
     }
 
-    /// Takes over what another collector has.
+    /// Adds all annotations of `other`.
     pub fn merge(&mut self, other: Annotations) {
         for ((severity, text), origin) in other.entries {
             match origin {
@@ -162,7 +160,7 @@ impl Annotations {
         }
     }
 
-    /// The same about a place `by` bytes further on in the query.
+    /// Returns a copy with all spans shifted `by` bytes.
     pub fn moved(&self, by: i64) -> Self {
         let mut moved = self.clone();
         for origin in moved.entries.values_mut() {
@@ -173,8 +171,8 @@ impl Annotations {
         moved
     }
 
-    /// The texts of one severity with their positions in `query`, sorted, at most `limit` of them (0: all) and then a
-    /// line that says how many were left out.
+    /// Renders the annotations of one severity, sorted, with their positions in `query`. Returns at most `limit` (0 for
+    /// no limit), followed by a line with the number omitted, if any.
     pub fn render(&self, severity: Severity, query: &str, limit: usize) -> Vec<String> {
         let mut out = Vec::new();
         let mut omitted = self.left_out[severity as usize];
@@ -219,7 +217,7 @@ fn render_monotonicity(found: &ForcedMonotonicity) -> String {
     )
 }
 
-/// The second of a timestamp as RFC 3339; outside of the calendar the plain number.
+/// Formats a timestamp as RFC 3339 in whole seconds, or as a number if it is outside the calendar's range.
 fn utc(ms: i64) -> String {
     let seconds = ms.div_euclid(1000);
     jiff::Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |t| t.to_string())

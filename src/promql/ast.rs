@@ -1,11 +1,13 @@
-//! The tree of a query: nodes in one arena, so that a tree of any depth is built, walked and dropped without recursion.
+//! The abstract syntax tree. Nodes live in an arena, so a tree of any depth is built, walked and dropped iteratively.
 //!
-//! *Invariants:* every id an [`Ast`] holds is an index into its `nodes`; children stand before their parents (walking
-//! `nodes` in order is a bottom-up walk) and no node has two parents. Nodes nobody refers to may exist.
-//! [`Expr::Matrix`] holds a node of kind [`Expr::Vector`]. Duration expressions ([`Expr::Duration`], and the number
-//! literals below them) are reached only through the `*_expr` fields.
+//! *Invariants:*
+//! - Every id in an [`Ast`] is an index into its `nodes`.
+//! - Children precede their parents, so iterating over `nodes` is a bottom-up walk.
+//! - A node has at most one parent; unreferenced nodes may exist.
+//! - The child of an [`Expr::Matrix`] is an [`Expr::Vector`].
+//! - Duration expressions ([`Expr::Duration`] and their number literals) are reachable only through `*_expr` fields.
 //!
-//! *Not here:* how it is made (`parser`), checked (`check`), printed (`printer`); duration arithmetic (`duration`).
+//! *Not here:* parsing (`parser`), type checks (`check`), printing (`printer`), duration arithmetic (`duration`).
 
 use std::sync::Arc;
 
@@ -18,7 +20,7 @@ use crate::model::Matcher;
 
 pub use super::operator::{AggregateOp, BinaryOp};
 
-/// A node of an [`Ast`].
+/// Index of a node in an [`Ast`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExprId(pub u32);
 
@@ -27,31 +29,26 @@ pub struct ExprId(pub u32);
 pub struct Ast {
     /// All nodes, children first.
     pub nodes: Vec<Node>,
-    /// The whole expression.
     pub root: ExprId,
-    /// The query as given: spans point into it.
+    /// The original query text, which spans index into.
     pub text: Arc<str>,
 }
 
-/// An expression and where it stands in the text.
+/// An expression with its span and type.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// What it is.
     pub expr: Expr,
-    /// Its bytes in the text.
     pub span: Span,
-    /// Type of its value.
     pub value_type: ValueType,
 }
 
-/// An expression.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
     /// `1`, `0x1f`, `5m`.
     Number {
-        /// The value; of a duration its seconds.
+        /// In seconds if the literal is a duration.
         value: f64,
-        /// Written as a duration (`5m`): printed so again.
+        /// The literal was written as a duration (`5m`) and is printed as one.
         duration: bool,
     },
     /// `"text"`: bytes, not necessarily UTF-8.
@@ -66,7 +63,6 @@ pub enum Expr {
     Unary {
         /// `-` rather than `+`.
         negative: bool,
-        /// Operand.
         expr: ExprId,
     },
     /// `a + b`.
@@ -81,7 +77,7 @@ pub enum Expr {
     Duration(DurationExpr),
 }
 
-/// What `@` fixes the evaluation time to.
+/// The evaluation time set by the `@` modifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
     /// Milliseconds since the epoch.
@@ -92,10 +88,10 @@ pub enum At {
     End,
 }
 
-/// When a selector or subquery is evaluated, relative to the step.
+/// The `offset` and `@` modifiers of a selector or subquery.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Shift {
-    /// Offset into the past, milliseconds (negative: into the future). Where `offset_expr` is set, folding fills it in.
+    /// Offset into the past in milliseconds, negative for the future. Filled in by folding if `offset_expr` is set.
     pub offset_ms: i64,
     /// The offset as a duration expression.
     pub offset_expr: Option<ExprId>,
@@ -106,40 +102,36 @@ pub struct Shift {
 /// An instant vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct VectorSelector {
-    /// The metric name if it was written in front of the braces (inside it is just a matcher).
+    /// The metric name, if written before the braces. Inside them it is an ordinary matcher.
     pub name: Option<Arc<str>>,
-    /// All conditions, that of `name` included (as the last one).
+    /// All matchers; the one for `name`, if any, comes last.
     pub matchers: Vec<Matcher>,
     /// `offset` and `@`.
     pub shift: Shift,
-    /// `anchored`.
     pub anchored: bool,
-    /// `smoothed`.
     pub smoothed: bool,
 }
 
-/// A range vector selector; its shift, `anchored` and `smoothed` are kept at the vector selector.
+/// A range vector selector. Its shift, `anchored` and `smoothed` are stored in the inner vector selector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MatrixSelector {
     /// The selector: a node of kind [`Expr::Vector`].
     pub vector: ExprId,
-    /// Range, milliseconds. Where `range_expr` is set, folding fills it in.
+    /// Range in milliseconds. Filled in by folding if `range_expr` is set.
     pub range_ms: i64,
     /// The range as a duration expression.
     pub range_expr: Option<ExprId>,
 }
 
-/// A subquery.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Subquery {
-    /// What is evaluated at each inner step.
+    /// The expression evaluated at each inner step.
     pub expr: ExprId,
-    /// Range, milliseconds. Where `range_expr` is set, folding fills it in.
+    /// Range in milliseconds. Filled in by folding if `range_expr` is set.
     pub range_ms: i64,
     /// The range as a duration expression.
     pub range_expr: Option<ExprId>,
-    /// Distance of inner steps, milliseconds; 0 where none was written (then the engine's default holds). Where
-    /// `step_expr` is set, folding fills it in.
+    /// Inner step in milliseconds; 0 if omitted, for the engine's default. Filled in by folding if `step_expr` is set.
     pub step_ms: i64,
     /// The step as a duration expression.
     pub step_expr: Option<ExprId>,
@@ -147,16 +139,12 @@ pub struct Subquery {
     pub shift: Shift,
 }
 
-/// A binary operation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Binary {
-    /// Operator.
     pub op: BinaryOp,
-    /// Left operand.
     pub lhs: ExprId,
-    /// Right operand.
     pub rhs: ExprId,
-    /// `bool`: a comparison that answers 0 or 1 instead of filtering.
+    /// `bool`: a comparison returns 0 or 1 instead of filtering.
     pub return_bool: bool,
     /// How series of both sides are paired; `None` unless both sides are instant vectors.
     pub matching: Option<Matching>,
@@ -165,7 +153,7 @@ pub struct Binary {
 /// How many series of one side may pair with how many of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Cardinality {
-    /// Each at most once.
+    /// Each series matches at most one other.
     #[default]
     OneToOne,
     /// `group_left`: many on the left.
@@ -177,7 +165,7 @@ pub enum Cardinality {
 }
 
 impl Cardinality {
-    /// As Prometheus words it in JSON and error texts.
+    /// The name Prometheus uses in JSON and error messages.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::OneToOne => "one-to-one",
@@ -191,9 +179,8 @@ impl Cardinality {
 /// How series of two vectors are paired.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Matching {
-    /// Cardinality.
     pub cardinality: Cardinality,
-    /// `on` rather than `ignoring` (or nothing, which is `ignoring ()`).
+    /// `on` rather than `ignoring`. No clause means `ignoring ()`.
     pub on: bool,
     /// Labels of `on` or `ignoring`, as written.
     pub labels: Vec<Arc<str>>,
@@ -205,27 +192,21 @@ pub struct Matching {
     pub fill_right: Option<f64>,
 }
 
-/// An aggregation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Aggregate {
-    /// Operator.
     pub op: AggregateOp,
-    /// What is aggregated.
     pub expr: ExprId,
     /// First argument of `topk`, `quantile`, `count_values` and the like.
     pub param: Option<ExprId>,
-    /// `without` rather than `by` (or nothing, which is `by ()`).
+    /// `without` rather than `by`. No clause means `by ()`.
     pub without: bool,
     /// Labels of `by` or `without`, as written.
     pub grouping: Vec<Arc<str>>,
 }
 
-/// A function call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Call {
-    /// What is called.
     pub function: &'static Function,
-    /// Arguments.
     pub args: Vec<ExprId>,
 }
 
@@ -257,13 +238,12 @@ pub enum DurationOp {
 /// A node of a duration expression; its leaves are number literals, `step()` and `range()`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DurationExpr {
-    /// Operation.
     pub op: DurationOp,
     /// Left operand; none for a sign and for `step()`, `range()`.
     pub lhs: Option<ExprId>,
     /// Right operand; none for `step()` and `range()`.
     pub rhs: Option<ExprId>,
-    /// In parentheses.
+    /// Whether the expression is parenthesised.
     pub wrapped: bool,
 }
 
@@ -282,7 +262,7 @@ impl Expr {
     }
 }
 
-/// A matcher with its name, value and pattern.
+/// Size of a matcher, including its name, value and compiled regex.
 fn matcher_bytes(m: &Matcher) -> usize {
     size_of_val(m) + 4 * size_of::<usize>() + m.name.len() + m.value.len() + m.pattern_bytes()
 }
@@ -291,17 +271,14 @@ fn matcher_bytes(m: &Matcher) -> usize {
 pub type Children = SmallVec<[ExprId; 3]>;
 
 impl Ast {
-    /// The expression of a node.
     pub fn expr(&self, id: ExprId) -> &Expr {
         &self.nodes[id.0 as usize].expr
     }
 
-    /// The expression of a node, to change it.
     pub fn expr_mut(&mut self, id: ExprId) -> &mut Expr {
         &mut self.nodes[id.0 as usize].expr
     }
 
-    /// Where a node stands in the text.
     pub fn span(&self, id: ExprId) -> Span {
         self.nodes[id.0 as usize].span
     }
@@ -311,7 +288,7 @@ impl Ast {
         LineCol::of(&self.text, self.span(id).start)
     }
 
-    /// The expression below any parentheses around it.
+    /// Strips any enclosing parentheses.
     pub fn unwrap_parens(&self, mut id: ExprId) -> ExprId {
         while let Expr::Paren(inner) = self.expr(id) {
             id = *inner;
@@ -331,12 +308,11 @@ impl Ast {
         }
     }
 
-    /// Type of a node's value.
     pub fn value_type(&self, id: ExprId) -> ValueType {
         self.nodes[id.0 as usize].value_type
     }
 
-    /// Appends a node; its type follows from the nodes it holds, which must be there already.
+    /// Appends a node and infers its type from its children, which must already exist.
     pub fn push(&mut self, expr: Expr, span: Span) -> ExprId {
         let value_type = self.type_of(&expr);
         let id = ExprId(self.nodes.len() as u32);
@@ -344,7 +320,7 @@ impl Ast {
         id
     }
 
-    /// Operand expressions of a node in the order they are written; duration expressions are not among them.
+    /// A node's operands in source order, excluding duration expressions.
     pub fn children(&self, id: ExprId) -> Children {
         match self.expr(id) {
             Expr::Number { .. } | Expr::String(_) | Expr::Vector(_) | Expr::Duration(_) => Children::new(),
@@ -357,7 +333,7 @@ impl Ast {
         }
     }
 
-    /// Nesting of the deepest node below `root` (a sum of n terms nests n deep): what recurses over a tree asks first.
+    /// Depth of the tree (a sum of n terms has depth n). Check it before recursing over the tree.
     pub fn depth(&self) -> usize {
         let mut depths = vec![0usize; self.nodes.len()];
         for at in 0..self.nodes.len() {
@@ -367,7 +343,7 @@ impl Ast {
         depths.get(self.root.0 as usize).copied().unwrap_or(0)
     }
 
-    /// Ids below `root` (inclusive), each after its children, left to right; duration expressions are not among them.
+    /// The subtree at `root` in left-to-right post-order, excluding duration expressions.
     pub fn post_order(&self, root: ExprId) -> Vec<ExprId> {
         let (mut stack, mut order) = (vec![root], Vec::new());
         while let Some(id) = stack.pop() {

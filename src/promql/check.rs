@@ -1,7 +1,7 @@
-//! Checks of a parsed tree: types of operands and arguments, selectors that would select everything.
+//! Semantic checks of an AST: operand and argument types, and selectors that would match everything.
 //!
-//! *Invariants:* the mistake reported is the first in the order in which Prometheus checks: a call's arity before its
-//! arguments, operands from left to right before their operator. Walks with a stack of its own.
+//! *Invariants:* the first error is reported, in Prometheus' checking order: a call's arity before its arguments, and
+//! operands from left to right before their operator. The walk uses an explicit stack.
 //!
 //! *Not here:* syntax (`parser`).
 
@@ -14,13 +14,13 @@ use super::value_type::ValueType;
 use crate::model::METRIC_NAME;
 use crate::model::labels::Quoted;
 
-/// What is still to be checked.
+/// A pending check.
 enum Task {
-    /// A node: what comes before its children, then the children.
+    /// Run a node's pre-order checks and schedule its children.
     Enter(ExprId),
-    /// A node whose children are checked.
+    /// Run a node's post-order checks.
     Leave(ExprId),
-    /// The type of an operand whose own check is done.
+    /// Check the type of an operand that has passed its own checks.
     Expect { operand: ExprId, wanted: ValueType, place: Place },
 }
 
@@ -70,7 +70,7 @@ fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<Task>) -> Result<(), Mistake> {
             tasks.push(Task::Leave(id));
         }
     }
-    // The stack hands out the last first.
+    // Reverse, so that tasks are popped in the order they were pushed.
     tasks[first..].reverse();
     Ok(())
 }
@@ -160,7 +160,7 @@ fn push_arguments(call: &Call, tasks: &mut Vec<Task>) {
     let types = call.function.args;
     for (at, operand) in call.args.iter().copied().enumerate() {
         let Some(wanted) = types.get(at).or(types.last()).copied() else { return };
-        // The second argument of `info` may match everything; it is checked already.
+        // Skip the second argument of `info`: it was checked already, and may match everything.
         if call.function.id != FunctionName::Info || at != 1 {
             tasks.push(Task::Enter(operand));
         }
@@ -219,12 +219,12 @@ fn complete_matching(ast: &mut Ast, id: ExprId, vectors: bool) -> Result<(), Mis
     Ok(())
 }
 
-/// From the operator to the last of its modifiers.
+/// The span from the operator to its last modifier.
 fn operator_span(text: &str, lhs: Span, rhs: Span) -> Span {
     let between = text.get(lhs.end as usize..rhs.start as usize).unwrap_or_default();
     let is_space = |c: char| matches!(c, ' ' | '\t' | '\n' | '\r');
     let start = lhs.end as usize + (between.len() - between.trim_start_matches(is_space).len());
     let end = lhs.end as usize + between.trim_end_matches(is_space).len();
-    // Prometheus points at the last character, not behind it.
+    // Prometheus ends this span at the last character, not after it.
     Span::new(start, end.saturating_sub(1).max(start))
 }

@@ -1,7 +1,7 @@
-//! Values of duration expressions, once the query's start, end and step are known.
+//! Folds duration expressions into constants, given the query's start, end and step.
 //!
-//! *Invariants:* recursion is bounded, since the parser limits the parts of a duration expression. Where the fold
-//! succeeds every range and step of the tree is positive.
+//! *Invariants:* recursion is bounded, because the parser limits the size of a duration expression. After a successful
+//! fold, every range and step in the AST is positive.
 //!
 //! *Not here:* syntax (`parser`).
 
@@ -13,7 +13,7 @@ use super::literal::seconds_to_ms;
 use super::position::LineCol;
 use crate::model::StepGrid;
 
-/// The tree with all duration expressions computed; copied only if there are any.
+/// Returns the AST with its duration expressions folded, cloning it only if it has any.
 pub fn folded<'a>(ast: &'a Ast, grid: &StepGrid) -> Result<Cow<'a, Ast>, ParseError> {
     let is_computed = |expr: &Expr| match expr {
         Expr::Vector(selector) => selector.shift.offset_expr.is_some(),
@@ -31,8 +31,8 @@ pub fn folded<'a>(ast: &'a Ast, grid: &StepGrid) -> Result<Cow<'a, Ast>, ParseEr
     Ok(Cow::Owned(ast))
 }
 
-/// Computes all duration expressions of the tree: fills in the milliseconds beside each `*_expr` and keeps the
-/// expressions for printing. `step()` is 0 for an instant query (a grid whose start is its end), as `range()` is.
+/// Evaluates each `*_expr` into its `*_ms` field, keeping the expression for printing. `step()` and `range()` are 0 for
+/// an instant query (start equals end).
 pub fn fold_durations(ast: &mut Ast, grid: &StepGrid) -> Result<(), ParseError> {
     for at in 0..ast.nodes.len() {
         let id = ExprId(at as u32);
@@ -64,7 +64,7 @@ fn milliseconds(ast: &Ast, grid: &StepGrid, expr: ExprId, negative_allowed: bool
     if seconds <= 0. && !negative_allowed {
         return Err(mistake(ast, expr, "duration must be greater than 0"));
     }
-    // Nanoseconds in 64 bits, as in Prometheus.
+    // The duration must fit in `i64` nanoseconds, as in Prometheus.
     if seconds.is_nan() || seconds.abs() > i64::MAX as f64 / 1e9 {
         return Err(mistake(ast, expr, "duration is out of range"));
     }
@@ -85,7 +85,7 @@ fn evaluate(ast: &Ast, grid: &StepGrid, id: ExprId) -> Evaluated {
         DurationOp::Step if grid.start == grid.end => 0.,
         DurationOp::Step => grid.step as f64 / 1000.,
         DurationOp::Range => (grid.end - grid.start) as f64 / 1000.,
-        // A sign has no left side, which counts as 0.
+        // A unary sign has no left operand, so `lhs` is 0.
         DurationOp::Add => lhs + rhs,
         DurationOp::Sub => lhs - rhs,
         DurationOp::Mul => lhs * rhs,
@@ -101,7 +101,7 @@ fn evaluate(ast: &Ast, grid: &StepGrid, id: ExprId) -> Evaluated {
 
 fn mistake(ast: &Ast, at: ExprId, message: &str) -> ParseError {
     let span = ast.span(at);
-    // Prometheus puts the bytes into the text, having no place for a position here.
+    // Prometheus' error has no position field here, so the byte offsets go in the message.
     let message = format!("{}:{}: {message}", span.start, span.end);
     ParseError { span, position: LineCol::of(&ast.text, span.start), message }
 }

@@ -1,22 +1,21 @@
-//! Why a query cannot be read.
+//! Parse errors.
 //!
-//! *Invariants:* messages and positions are those of Prometheus; only the first mistake is reported.
+//! *Invariants:* messages and positions match those of Prometheus. Only the first error is reported.
 //!
-//! *Not here:* mistakes found while evaluating (`exec`).
+//! *Not here:* evaluation errors (`exec`).
 
 use std::fmt;
 
 use super::position::{LineCol, Span};
 use crate::error::{HasKind, Kind};
 
-/// The first mistake in a query.
+/// The first error in a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseError {
-    /// The bytes at fault.
+    /// The offending bytes.
     pub span: Span,
-    /// Line and column where they begin; `None` past the end of the text and in a text that is empty.
+    /// Line and column of the span's start; `None` if it is past the end or the query is empty.
     pub position: Option<LineCol>,
-    /// What is wrong.
     pub message: String,
 }
 
@@ -46,7 +45,7 @@ impl HasKind for ParseError {
     }
 }
 
-/// A mistake whose line and column are not yet looked up.
+/// A parse error whose line and column have not been computed yet.
 #[derive(Debug)]
 pub(super) struct Mistake {
     pub span: Span,

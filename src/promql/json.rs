@@ -1,9 +1,9 @@
-//! A tree as JSON, as `/api/v1/parse_query` answers it and the UI's tree view reads it.
+//! Serialises an AST as JSON, for `/api/v1/parse_query` and the UI's tree view.
 //!
-//! *Invariants:* shapes are those of Prometheus' `translate_ast.go`, keys sorted. Written as text with a stack of its
-//! own: a `serde_json::Value` as deep as a query may be could not even be dropped.
+//! *Invariants:* the format follows Prometheus' `translate_ast.go`, with sorted keys. Text is written using an explicit
+//! stack, because even dropping a `serde_json::Value` as deep as a query could overflow the call stack.
 //!
-//! *Not here:* the answer around it (`api`).
+//! *Not here:* the response envelope (`api`).
 
 use serde_json::json;
 
@@ -11,7 +11,7 @@ use super::ast::{Ast, At, Binary, Expr, ExprId, Shift, VectorSelector};
 use super::printer::{Piece, duration_op_text};
 use crate::model::number::format_f;
 
-/// The pieces of one object in the making.
+/// Builder for one JSON object.
 struct Object(Vec<Piece>);
 
 impl Object {
@@ -145,7 +145,7 @@ impl Ast {
         object.field("offset", shift.offset_ms).field("offsetExpr", self.duration_json(shift.offset_expr));
     }
 
-    /// A duration expression: the parser keeps them small enough to recurse.
+    /// Serialises a duration expression. The parser limits its size, so recursion is safe.
     fn duration_json(&self, id: Option<ExprId>) -> serde_json::Value {
         match id.map(|id| self.expr(id)) {
             Some(Expr::Duration(expr)) => json!({

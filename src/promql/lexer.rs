@@ -1,8 +1,7 @@
-//! Cuts a query into tokens.
+//! Splits a query into tokens.
 //!
-//! *Invariants:* a token is cut when the parser asks for it, so that the first mistake reported is the first in the text.
-//! What a character means depends on the open bracket: inside of braces all words are identifiers, inside of square
-//! brackets only durations and their arithmetic are known.
+//! *Invariants:* tokens are scanned on demand, so the error reported is the first in the text. Scanning depends on
+//! context: inside braces all words are identifiers, and inside square brackets only duration expressions are valid.
 //!
 //! *Not here:* values of literals (`literal`), grammar (`parser`).
 
@@ -12,12 +11,12 @@ use super::position::Span;
 use super::token::{Keyword, Kind, Token};
 use crate::model::labels::Quoted;
 
-/// Characters of a query and where we are in them.
+/// The query text and the scanning state.
 pub(super) struct Lexer<'a> {
     text: &'a str,
-    /// Where the token being cut begins.
+    /// Byte offset of the current token.
     start: usize,
-    /// The next character.
+    /// Byte offset of the next character.
     pos: usize,
     paren_depth: usize,
     in_braces: bool,
@@ -45,7 +44,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The next token; at the end [`Kind::Eof`], again and again.
+    /// Returns the next token, or [`Kind::Eof`] on every call after the end.
     pub fn next(&mut self) -> Result<Token, Mistake> {
         self.skip_space();
         self.start = self.pos;
@@ -73,7 +72,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn peek(&self) -> Option<char> {
-        // Nearly everything is ASCII.
+        // Fast path for ASCII.
         match self.text.as_bytes().get(self.pos)? {
             b if b.is_ascii() => Some(*b as char),
             _ => self.text[self.pos..].chars().next(),
@@ -98,12 +97,12 @@ impl<'a> Lexer<'a> {
         found
     }
 
-    /// A mistake that, like those of Prometheus, spans from the token to the end of the text.
+    /// An error that spans from the current token to the end of the text, as in Prometheus.
     fn mistake(&self, message: impl Into<String>) -> Mistake {
         Mistake::new(Span::new(self.start, self.text.len()), message)
     }
 
-    /// A mistake just behind the token that was cut.
+    /// An error that starts just after the current token.
     fn mistake_behind(&mut self, message: String) -> Mistake {
         self.start = self.pos;
         self.mistake(message)
@@ -190,7 +189,7 @@ impl<'a> Lexer<'a> {
         Ok(Kind::RightBracket)
     }
 
-    /// Behind the first number in brackets: a colon or a duration function.
+    /// Scans a colon or a duration function after the first number in brackets.
     fn in_bracket_word(&mut self, first: char) -> Lexed {
         if first == ':' {
             if self.got_colon {
@@ -240,7 +239,7 @@ impl<'a> Lexer<'a> {
         Ok(Kind::Colon)
     }
 
-    /// The rest of `step`, `range`, `min_of` or `max_of`.
+    /// Scans the rest of `step`, `range`, `min_of` or `max_of`.
     fn duration_function(&mut self) -> Option<Kind> {
         while self.peek().is_some_and(is_alpha) {
             self.pos += 1;
@@ -290,7 +289,7 @@ impl<'a> Lexer<'a> {
         }
         let word = &self.text[self.start..self.pos];
         Ok(match Kind::of_word(&word.to_ascii_lowercase()) {
-            // Young words, which are in use as metric names.
+            // These recent keywords are also in use as metric names, so they are keywords only before `(`.
             Some(Kind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)) if !self.paren_follows() => {
                 Kind::Identifier
             }
@@ -316,7 +315,7 @@ fn is_alphanumeric(c: char) -> bool {
     is_alpha(c) || c.is_ascii_digit()
 }
 
-/// A character as Go's `%q` writes it; the end of the text as the replacement character.
+/// Quotes a character like Go's `%q`. End of input becomes the replacement character.
 fn quoted_char(c: Option<char>) -> String {
     let c = c.unwrap_or(char::REPLACEMENT_CHARACTER);
     match c {

@@ -51,7 +51,7 @@ fn integer(text: &str) -> Option<i64> {
     }
 }
 
-/// An underscore stands between two digits, or between the prefix `0x` and a digit.
+/// Whether every underscore is between two digits, or between the prefix `0x` and a digit.
 fn underscores_separate_digits(text: &str) -> bool {
     let (hex, digits) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(rest) => (true, rest),
@@ -103,7 +103,7 @@ pub(super) fn seconds_to_ms(seconds: f64) -> i64 {
     (seconds * 1e9).round() as i64 / 1_000_000
 }
 
-/// The bytes of a string token, quotes included in `text`; the lexer has checked its escapes.
+/// Decodes a string token. `text` includes the quotes, and the lexer has validated its escapes.
 pub(super) fn unquote(text: &str) -> Vec<u8> {
     let raw = text.starts_with('`');
     let inner = text.get(1..text.len().max(2) - 1).unwrap_or_default();
@@ -123,7 +123,7 @@ pub(super) fn unquote(text: &str) -> Vec<u8> {
     out
 }
 
-/// Appends what the escape stands for; returns how many bytes it takes, without the backslash.
+/// Appends a decoded escape to `out`; returns the bytes consumed, excluding the backslash.
 fn unescape(escape: &str, out: &mut Vec<u8>) -> usize {
     let first = escape.bytes().next().unwrap_or(b'\\');
     let (base, digits, skip) = match first {

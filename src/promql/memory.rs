@@ -1,9 +1,9 @@
-//! Series in memory, as a source of queries.
+//! An in-memory query source.
 //!
-//! *Invariants:* series come back sorted by labels. Native histograms come back with the reset hints a store that cuts
-//! chunks at resets gives them: nothing known of a chunk's first histogram, no reset at the later ones.
+//! *Invariants:* series are returned sorted by labels. Reset hints of native histograms mimic a store that starts a
+//! chunk at each reset: `Unknown` for a chunk's first histogram and `NotReset` for the rest.
 //!
-//! *Not here:* samples as text (`series_values`), storage that lasts (`head`, `block`).
+//! *Not here:* the text notation for samples (`series_values`), persistent storage (`head`, `block`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,31 +16,27 @@ use crate::model::{Columns, Histogram, Labels, ResetHint, Sight, is_stale};
 use crate::promql::histogram::detect_reset;
 use crate::promql::source::{SampleCursor, SelectRequest, SelectedSeries, SeriesSet, Source};
 
-/// Length of the spans at whose borders a chunk ends, milliseconds.
+/// Simulated chunks end at multiples of this interval.
 const CHUNK_SPAN_MS: i64 = 24 * 3600 * 1000;
 
 /// One sample to append.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Point {
-    /// A float.
     Float(f64),
-    /// A native histogram.
     Histogram(Arc<Histogram>),
 }
 
-/// Series in memory.
 #[derive(Debug, Clone, Default)]
 pub struct MemorySource {
     series: BTreeMap<Labels, Arc<Columns>>,
 }
 
 impl MemorySource {
-    /// Nothing stored.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Appends a sample with its start timestamp (0 is none); the error says why it is refused.
+    /// Appends a sample with its start timestamp (0 if unset), or returns the reason for rejecting it.
     pub fn append(&mut self, labels: &Labels, t: i64, start: i64, point: &Point) -> Result<(), String> {
         let columns = Arc::make_mut(self.series.entry(labels.clone()).or_default());
         if let Some(&last) = columns.timestamps.last() {
@@ -71,7 +67,7 @@ impl MemorySource {
         Ok(())
     }
 
-    /// Stores a whole series, in place of an earlier one of the same labels.
+    /// Stores a complete series, replacing any with the same labels.
     pub fn insert(&mut self, labels: Labels, samples: Columns) {
         self.series.insert(labels, Arc::new(samples));
     }
@@ -86,7 +82,6 @@ impl MemorySource {
         self.series.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.series.is_empty()
     }
@@ -105,7 +100,7 @@ fn ends_with_histogram(columns: &Columns) -> bool {
     columns.histograms.last().is_some_and(|(i, _)| *i as usize + 1 == columns.len())
 }
 
-/// The hint a histogram reads with when it is appended to these samples.
+/// The reset hint that `h` gets when appended to `columns`.
 fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     if h.reset_hint == ResetHint::Gauge {
         return ResetHint::Gauge;
@@ -125,7 +120,7 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     if begins { ResetHint::Unknown } else { ResetHint::NotReset }
 }
 
-/// Hands out the samples that are looked at in one piece.
+/// Yields all requested samples as a single chunk.
 #[derive(Clone)]
 struct MemoryCursor {
     samples: Arc<Columns>,
@@ -140,7 +135,7 @@ impl SampleCursor for MemoryCursor {
             return Ok(false);
         }
         let samples = &self.samples;
-        // As blocks do: what a histogram says of the one before it holds for neighbours.
+        // As in blocks, skip no samples if there are histograms: reset hints only hold between adjacent samples.
         let sight = if samples.histograms.is_empty() { self.sight } else { self.sight.range.into() };
         for run in sight.runs(&samples.timestamps) {
             let base = out.len();

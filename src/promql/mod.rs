@@ -1,4 +1,33 @@
-//! PromQL: text to tree to plan to answer.
+//! The PromQL parser, planner and query engine.
+//!
+//! The engine computes all steps of one series at a time, and reads storage only through [`source::Source`]. Start with
+//! [`parse`] and [`exec::Engine`]. Where to look:
+//!
+//! - `lexer`, `token` and `literal`: tokens and their values; `parser`: the grammar; `check`: type checking;
+//! - `ast`: the syntax tree; `operator`, `signature` and `value_type`: the language's operators, functions and types;
+//! - `printer`, `pretty` and `json`: an AST as one line, as indented text and as JSON;
+//! - `duration`: folding of duration expressions; `plan`: the logical plan; `stepwise`: which queries are cacheable;
+//! - `exec`: evaluation, including selectors, joins, aggregations, limits, threads and partial results;
+//! - `functions`: the kernels of PromQL functions; `histogram`: native histogram arithmetic;
+//! - `source`: the storage interface; `memory`: an in-memory source; `series_values`: the `1+2x3` notation of tests;
+//! - `error`: parse errors; `annotations`: warnings and infos; `position`: spans in the query text.
+//!
+//! *Terms:*
+//! - *step*: one evaluation timestamp; *grid*: all steps of a query or subquery;
+//! - *window*: the time range that a selector reads for one step (unrelated to a head's window);
+//! - *node*: an element of an AST or plan; a server is a *cluster node*;
+//! - *entangled*: a step's result may depend on other steps, so it cannot be cached on its own.
+//!
+//! *Flow:*
+//! 1. [`parse`] turns the query text into a type-checked AST.
+//! 2. [`exec::Engine::plan`] resolves times and builds a plan.
+//! 3. [`exec::Engine::fetch`] selects the plan's series from a source.
+//! 4. [`exec::Engine::evaluate`] computes the result and its annotations.
+//!
+//! *Invariants:* outside tests, this module depends only on `crate::error` and `crate::model`. No query can overflow
+//! the stack, however deeply it nests.
+//!
+//! *Not here:* reading heads and blocks, caching and distribution (`query`), HTTP (`api`).
 
 pub mod annotations;
 pub mod ast;

@@ -1,12 +1,11 @@
-//! Binary operators and aggregations by name.
+//! Binary and aggregation operators.
 //!
-//! *Invariants:* [`BinaryOp::as_str`] and [`AggregateOp::as_str`] are how the operators are written.
+//! *Invariants:* [`BinaryOp::as_str`] and [`AggregateOp::as_str`] return valid PromQL syntax.
 //!
-//! *Not here:* what they compute (`exec`).
+//! *Not here:* evaluation (`exec`).
 
 use std::fmt;
 
-/// A binary operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BinaryOp {
     /// `+`
@@ -41,14 +40,14 @@ pub enum BinaryOp {
     Or,
     /// `unless`
     Unless,
-    /// `</`: removes the observations above from a histogram.
+    /// `</`: removes a histogram's observations above a value.
     TrimUpper,
-    /// `>/`: removes the observations below from a histogram.
+    /// `>/`: removes a histogram's observations below a value.
     TrimLower,
 }
 
 impl BinaryOp {
-    /// As written.
+    /// The operator in PromQL syntax.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Add => "+",
@@ -89,24 +88,15 @@ impl fmt::Display for BinaryOp {
     }
 }
 
-/// An aggregation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AggregateOp {
-    /// `sum`
     Sum,
-    /// `avg`
     Avg,
-    /// `min`
     Min,
-    /// `max`
     Max,
-    /// `count`
     Count,
-    /// `group`
     Group,
-    /// `stddev`
     Stddev,
-    /// `stdvar`
     Stdvar,
     /// `topk(k, …)`
     Topk,
@@ -123,17 +113,16 @@ pub enum AggregateOp {
 }
 
 impl AggregateOp {
-    /// Whether results for some of the series merge with those for others.
+    /// Whether partial results over disjoint sets of series can be merged.
     pub fn merges(self) -> bool {
         matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max | Self::Count | Self::Group)
     }
 
-    /// Whether it merges, and the order of series can be seen in the outcome: in the last bit of a sum, in the sign of a zero.
+    /// Whether the operator is mergeable and series order can affect its result (a sum's last bit, or a zero's sign).
     pub fn depends_on_order(self) -> bool {
         matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max)
     }
 
-    /// All of them.
     pub const ALL: [Self; 14] = [
         Self::Sum,
         Self::Avg,
@@ -151,7 +140,7 @@ impl AggregateOp {
         Self::LimitRatio,
     ];
 
-    /// As written.
+    /// The operator in PromQL syntax.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Sum => "sum",

@@ -1,4 +1,4 @@
-//! Where in a query's text something stands.
+//! Positions in the query text.
 //!
 //! *Invariants:* positions are byte offsets; lines and columns count from 1, columns in bytes.
 //!
@@ -9,7 +9,6 @@ use std::fmt;
 /// A half-open range of bytes of the query's text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]
 pub struct Span {
-    /// First byte.
     pub start: u32,
     /// One past the last byte.
     pub end: u32,
@@ -21,29 +20,28 @@ impl Span {
         Self { start: start as u32, end: end as u32 }
     }
 
-    /// As long, `by` bytes further on.
+    /// The span shifted `by` bytes.
     pub fn moved(self, by: i64) -> Self {
         let moved = |at: u32| (i64::from(at) + by) as u32;
         Self { start: moved(self.start), end: moved(self.end) }
     }
 
-    /// From the start of this one to the end of `other`.
+    /// The span from the start of `self` to the end of `other`.
     pub fn to(self, other: Span) -> Self {
         Self { start: self.start, end: other.end }
     }
 }
 
-/// A line and a column, both from 1; a column counts bytes.
+/// A 1-based line and column; columns count bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LineCol {
-    /// Line.
     pub line: u32,
     /// Byte within the line.
     pub column: u32,
 }
 
 impl LineCol {
-    /// Where byte `offset` of `text` stands; past the end it is `None`, which prints as `invalid position`.
+    /// Locates byte `offset` in `text`. Returns `None` past the end, which callers print as `invalid position`.
     pub fn of(text: &str, offset: u32) -> Option<Self> {
         let before = text.as_bytes().get(..offset as usize)?;
         let line = before.iter().filter(|b| **b == b'\n').count() as u32 + 1;

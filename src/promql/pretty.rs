@@ -1,8 +1,7 @@
-//! A tree as text over several lines, as Prometheus formats it.
+//! Formats an AST over multiple lines, as Prometheus does.
 //!
-//! *Invariants:* a node whose one-line form fits stays in one line; lengths are known for all nodes beforehand, so the
-//! work is linear in the output. The output is bounded by [`OUTPUT_LIMIT`]: indentation grows with depth, and a deep
-//! tree is printed in one line instead.
+//! *Invariants:* a node that fits on one line stays on one line. Lengths are precomputed, so the work is linear in the
+//! output. Indentation grows with depth, so output beyond [`OUTPUT_LIMIT`] falls back to the one-line form.
 //!
 //! *Not here:* the one-line form (`printer`).
 
@@ -12,14 +11,14 @@ use super::printer::{Piece, aggregate_text, binary_text, pieces, subquery_suffix
 /// Longest line that is not broken, in bytes.
 pub const LINE_WIDTH: usize = 100;
 
-/// Most bytes of a formatted query.
+/// Maximum size of a formatted query, in bytes.
 const OUTPUT_LIMIT: usize = 16 << 20;
 
 enum Task {
     Pretty(ExprId, usize),
     OneLine(Piece),
     Indent(usize),
-    /// What follows stands behind a sign: its first indentation is left out.
+    /// Suppresses the next indentation, for the operand of a unary sign.
     Unindent,
 }
 
@@ -29,7 +28,7 @@ impl Ast {
         self.pretty_within(LINE_WIDTH)
     }
 
-    /// As [`Ast::pretty`], breaking what is longer than `width` bytes.
+    /// Like [`Ast::pretty`], but breaks expressions longer than `width` bytes.
     fn pretty_within(&self, width: usize) -> String {
         let lengths = self.one_line_lengths();
         let mut out = String::new();
@@ -64,7 +63,7 @@ impl Ast {
         out
     }
 
-    /// Appends, in order, what a node is made of.
+    /// Appends the tasks that print a node, in output order.
     fn push_tasks(&self, id: ExprId, level: usize, fits: bool, tasks: &mut Vec<Task>) {
         let fixed = |text| Task::OneLine(Piece::Fixed(text));
         let text = |text| Task::OneLine(Piece::Text(text));
@@ -73,7 +72,7 @@ impl Ast {
                 let sign = fixed(if *negative { "-" } else { "+" });
                 tasks.extend([Task::Indent(level), sign, Task::Unindent, Task::Pretty(*expr, level)]);
             }
-            // In one line a subquery is not indented, whatever it stands in.
+            // A subquery that fits on one line is never indented.
             Expr::Subquery(_) if fits => tasks.push(Task::OneLine(Piece::Node(id))),
             Expr::Subquery(subquery) => {
                 tasks.extend([Task::Pretty(subquery.expr, level), text(subquery_suffix(self, subquery))]);
@@ -98,7 +97,7 @@ impl Ast {
         }
     }
 
-    /// Appends expressions in parentheses, each in lines of its own.
+    /// Appends a parenthesised list, starting each expression on a new line.
     fn push_arguments<'a>(&self, args: impl Iterator<Item = &'a ExprId>, level: usize, tasks: &mut Vec<Task>) {
         for (at, arg) in args.enumerate() {
             tasks.push(Task::OneLine(Piece::Fixed(if at == 0 { "(\n" } else { ",\n" })));
@@ -147,7 +146,7 @@ mod tests {
         for case in cases {
             let input = case["input"].as_str().unwrap();
             let ast = parse(input, ParseOptions::all()).unwrap();
-            // Upstream tests with a width of ten.
+            // The upstream tests use a width of ten.
             assert_eq!(ast.pretty_within(10), case["out"].as_str().unwrap(), "{input}");
         }
     }

@@ -1,7 +1,7 @@
-//! A tree as text, in one line, as Prometheus prints it.
+//! Prints an AST on one line, as Prometheus does.
 //!
-//! *Invariants:* what is printed parses to the same tree (spans aside). Walks with a stack of its own; only duration
-//! expressions, which the parser limits, recurse.
+//! *Invariants:* the output parses to the same AST, apart from spans. The walk uses an explicit stack; only duration
+//! expressions recurse, and the parser limits their size.
 //!
 //! *Not here:* line breaks (`pretty`), JSON (`json`).
 
@@ -26,7 +26,7 @@ pub(super) enum Piece {
 pub(super) type Pieces = SmallVec<[Piece; 6]>;
 
 impl fmt::Display for Ast {
-    /// The query in one line.
+    /// Prints the query on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut stack = vec![Piece::Node(self.root)];
         while let Some(piece) = stack.pop() {
@@ -40,7 +40,7 @@ impl fmt::Display for Ast {
     }
 }
 
-/// What a node is printed as: its own text around its children.
+/// A node's own text, interleaved with its children.
 pub(super) fn pieces(ast: &Ast, id: ExprId) -> Pieces {
     let mut out = Pieces::new();
     match ast.expr(id) {
@@ -99,7 +99,7 @@ pub(super) fn pieces(ast: &Ast, id: ExprId) -> Pieces {
     out
 }
 
-/// Name and matchers, these sorted by their text.
+/// The name, followed by the matchers sorted by their text.
 fn selector_text(selector: &VectorSelector) -> String {
     let name = selector.name.as_deref().unwrap_or_default();
     let mut matchers: Vec<String> =
@@ -189,7 +189,7 @@ pub(super) fn binary_text(binary: &Binary) -> String {
     out
 }
 
-/// The operator with its grouping and, behind a grouping, a space.
+/// The operator, followed by any grouping clause and its trailing space.
 pub(super) fn aggregate_text(aggregate: &Aggregate) -> String {
     let mut out = aggregate.op.as_str().to_owned();
     if aggregate.without || !aggregate.grouping.is_empty() {
@@ -217,7 +217,7 @@ fn push_labels(out: &mut String, labels: &[std::sync::Arc<str>]) {
 fn duration_text(ast: &Ast, id: ExprId) -> String {
     let expr = match ast.expr(id) {
         Expr::Number { value, duration: false } => return format_f(*value),
-        // Prometheus drops this sign, and with it the one of what is divided by it.
+        // Prometheus drops this sign, which changes the sign of `x / -0s`.
         Expr::Number { value, duration: true } if *value == 0.0 && value.is_sign_negative() => return "-0s".into(),
         Expr::Number { value, duration: true } => return format_duration_ms(seconds_to_ms(*value)),
         Expr::Duration(expr) => expr,
@@ -235,7 +235,7 @@ fn duration_text(ast: &Ast, id: ExprId) -> String {
     if expr.wrapped { format!("({text})") } else { text }
 }
 
-/// An operation of a duration expression as written.
+/// A duration operator in PromQL syntax.
 pub(super) fn duration_op_text(op: DurationOp) -> &'static str {
     match op {
         DurationOp::Add => "+",
@@ -251,7 +251,7 @@ pub(super) fn duration_op_text(op: DurationOp) -> &'static str {
     }
 }
 
-/// A string literal; bytes that are not UTF-8 as `\xff`.
+/// Quotes a string literal, escaping invalid UTF-8 as `\xff`.
 fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {

@@ -1,8 +1,8 @@
-//! Sequences of values as tests of queries and rules write them: `1+2x3 _ {{sum:5 count:3 buckets:[1 2]}}x4`.
+//! Parses the value notation of PromQL and rule tests: `1+2x3 _ {{sum:5 count:3 buckets:[1 2]}}x4`.
 //!
-//! *Invariants:* sequences are bounded: a script cannot ask for more values than [`VALUES_LIMIT`].
+//! *Invariants:* a sequence expands to at most [`VALUES_LIMIT`] values.
 //!
-//! *Not here:* the series that they belong to (`parser`).
+//! *Not here:* the labels of the series (`parser`).
 
 use std::sync::Arc;
 
@@ -11,19 +11,18 @@ use crate::model::{Histogram, ResetHint, Span, stale_nan};
 use crate::promql::histogram;
 use crate::promql::memory::Point;
 
-/// Most values of one sequence.
+/// Maximum number of values in a sequence.
 const VALUES_LIMIT: usize = 1_000_000;
 
-/// A value as written, and whether a reset hint was.
+/// A parsed value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Written {
-    /// The sample.
     pub point: Point,
-    /// The script names the reset hint: it is compared.
+    /// The script specifies the reset hint, so comparisons must include it.
     pub has_hint: bool,
 }
 
-/// Reads a whole sequence; `None` is a missing point.
+/// Parses a sequence; `None` is a missing point.
 pub fn parse_values(text: &str) -> Result<Vec<Option<Written>>, String> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
@@ -55,7 +54,7 @@ fn times(text: &str) -> Result<usize, String> {
     if n > VALUES_LIMIT { Err("too many values".into()) } else { Ok(n) }
 }
 
-/// Where the sign of an increment stands: not at the front, not in an exponent.
+/// Offset of the increment's sign, skipping a leading sign and exponent signs.
 fn increment(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     (1..bytes.len()).find(|i| matches!(bytes[*i], b'+' | b'-') && !matches!(bytes[i - 1], b'e' | b'E'))
@@ -81,7 +80,7 @@ fn floats<'a>(text: &'a str, out: &mut Vec<Option<Written>>) -> Result<&'a str, 
         out.extend(std::iter::repeat_n(float(number(base)?), count + 1));
         return Ok(rest);
     };
-    // A running sum: its rounding is part of what scripts expect.
+    // Add repeatedly instead of multiplying: expected values in scripts depend on this rounding.
     let (mut v, step) = (number(&base[..at])?, number(&base[at..])?);
     for _ in 0..=count {
         out.push(float(v));
@@ -124,7 +123,7 @@ fn histograms<'a>(text: &'a str, out: &mut Vec<Option<Written>>) -> Result<&'a s
     Ok(rest)
 }
 
-/// Reads `{{key:value …}}`; returns the histogram, whether it names a reset hint, and what follows.
+/// Parses `{{key:value …}}`; returns the histogram, whether it specifies a reset hint, and the remaining text.
 fn histogram(text: &str) -> Result<(Histogram, bool, &str), String> {
     let inner = text.strip_prefix("{{").ok_or("expected {{")?;
     let end = inner.find("}}").ok_or("histogram is not closed")?;
@@ -184,7 +183,7 @@ fn list(text: &str) -> Result<Vec<f64>, String> {
     inner.split_whitespace().map(number).collect()
 }
 
-/// Reads the items of a line of start timestamps: `-1m -30s-1mx2 _`. Milliseconds before (or after) the sample.
+/// Parses a line of start timestamps (`-1m -30s-1mx2 _`) into millisecond offsets from each sample.
 pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {

@@ -2,16 +2,14 @@
 //!
 //! *Invariants:* [`FUNCTIONS`] is sorted by name and holds every [`FunctionName`] at its own index.
 //!
-//! *Not here:* what they compute (`functions`), checking of calls (`check`).
+//! *Not here:* implementations (`functions`), type checking of calls (`check`).
 
 use super::value_type::ValueType::{self, Matrix, Scalar, String, Vector};
 
 /// Signature of a function.
 #[derive(Debug)]
 pub struct Function {
-    /// Which one it is.
     pub id: FunctionName,
-    /// As written.
     pub name: &'static str,
     /// Types of the declared arguments; where `variadic` is not 0 the last one is optional and may be repeated.
     pub args: &'static [ValueType],
@@ -38,7 +36,7 @@ impl Function {
 
 macro_rules! functions {
     ($($id:ident $name:literal ($($arg:ident)*) $variadic:literal $returns:ident $experimental:literal;)*) => {
-        /// Every function.
+        /// Identifies a PromQL function.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum FunctionName {
             $(#[doc = $name] $id,)*

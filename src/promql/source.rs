@@ -1,7 +1,7 @@
-//! The one trait of the engine towards storage.
+//! The engine's only interface to storage.
 //!
-//! *Invariants:* series of a [`SeriesSet`] have distinct label sets and come sorted by them; samples of one series
-//! ascend strictly in time and lie in the requested range.
+//! *Invariants:* the series of a [`SeriesSet`] are distinct and sorted by labels. The samples of a series have strictly
+//! increasing timestamps within the requested range.
 //!
 //! *Not here:* any storage. Implementations: `query::leaf` (heads and blocks), `promql::memory`.
 
@@ -10,22 +10,22 @@ use futures::future::BoxFuture;
 use crate::error::Error;
 use crate::model::{Columns, Labels, Matcher, Sight};
 
-/// What a selector needs.
+/// A selector's request to storage.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SelectRequest {
-    /// Conditions, all of which must hold.
+    /// A series must satisfy all matchers.
     pub matchers: Vec<Matcher>,
-    /// Samples outside are not wanted (lookback, range and offset are already part of it); floats that it does not see may
-    /// be left out.
+    /// The time range and windows to read, already adjusted for lookback, range and offset. The source may omit floats
+    /// that no window uses.
     pub sight: Sight,
 }
 
-/// Samples of one series, handed out piece by piece so that a long range is never in memory at once.
+/// Yields the samples of one series in chunks, so that a long range need not be in memory at once.
 pub trait SampleCursor: Send {
     /// Clears `out` and fills it with the next samples (a chunk's worth); `false` when there are none left.
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error>;
 
-    /// Appends all samples that are left to `out`; `piece` is room to work in.
+    /// Appends all remaining samples to `out`; `piece` is a scratch buffer.
     fn read_into(&mut self, out: &mut Columns, piece: &mut Columns) -> Result<(), Error> {
         while self.next(piece)? {
             out.append(piece);
@@ -33,46 +33,43 @@ pub trait SampleCursor: Send {
         Ok(())
     }
 
-    /// The same samples for a second reader. Asked only of a cursor that was not read yet; what is packed is shared.
+    /// Creates a second cursor over the same samples, sharing the encoded data. Only called before the first read.
     fn fork(&self) -> Box<dyn SampleCursor>;
 }
 
-/// One selected series.
 pub struct SelectedSeries {
-    /// Its label set.
     pub labels: Labels,
-    /// Where its samples stand in the storage: reading series by ascending places is cheapest. Which of two series comes
-    /// first, their labels alone decide. Where labels order them just as well, all are 0.
+    /// Position in storage; reading in ascending order is cheapest. The relative order of two series must depend only
+    /// on their labels. 0 for all series if label order is just as cheap.
     pub place: u32,
-    /// Which part of the storage holds it; labels alone decide. Series of one partition are aggregated apart from others:
-    /// whoever has a partition computes of it what anybody else would. 0 where there is one only.
+    /// The storage partition, which must depend only on the labels; 0 if there is only one. Partitions are aggregated
+    /// separately, so each yields the same partial result on any cluster node.
     pub partition: u32,
-    /// Neighbours (by place) of the same batch are decoded together, and best read by one thread; 0 where each series is
-    /// decoded on its own.
+    /// Series adjacent by `place` with the same batch are decoded together and best read by one thread; 0 if series are
+    /// decoded individually.
     pub batch: u32,
-    /// Its samples.
     pub cursor: Box<dyn SampleCursor>,
 }
 
 impl SelectedSeries {
-    /// The same series for a second reader, as long as it was not read.
+    /// Duplicates the series for a second reader. Only valid before the first read.
     pub fn fork(&self) -> Self {
         let Self { labels, place, partition, batch, cursor } = self;
         Self { labels: labels.clone(), place: *place, partition: *partition, batch: *batch, cursor: cursor.fork() }
     }
 }
 
-/// What a selector found.
+/// The series that match a request.
 #[derive(Default)]
 pub struct SeriesSet {
     /// Sorted by labels.
     pub series: Vec<SelectedSeries>,
-    /// What went wrong without failing the query (only where a partial answer was asked for).
+    /// Non-fatal errors; only present if a partial response was requested.
     pub warnings: Vec<String>,
 }
 
 /// Storage as the engine sees it.
 pub trait Source: Send + Sync {
-    /// All series that match, with their samples inside the range; a series without any may be left out.
+    /// Returns all matching series with their samples in the range. Series without such samples may be omitted.
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>>;
 }

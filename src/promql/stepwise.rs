@@ -1,10 +1,13 @@
-//! Which queries compute each step on its own, so that finished steps may be kept and put together with others.
+//! Determines whether a query's steps are independent, so that they can be cached and combined across time ranges.
 //!
-//! *Invariants:* the answer errs to one side: a query that passes gives a step the same bits, the same series and the
-//! same annotations whatever the other steps, given names removed at once, series read in an order that their labels
-//! decide, at least two steps, and nothing entangled in the evaluation (`exec::result::QueryStats::entangled`).
+//! *Invariants:* the analysis is conservative. In an accepted query, a step has the same series, bit-identical values
+//! and the same annotations regardless of the other steps, provided that:
+//! - name removal is not delayed;
+//! - the read order of series depends only on their labels;
+//! - the query has at least two steps;
+//! - evaluation does not set `exec::result::QueryStats::entangled`.
 //!
-//! *Not here:* keeping steps (`query::results_cache`).
+//! *Not here:* the cache (`query::results_cache`).
 
 use super::ast::{Aggregate, Ast, Binary, Call, DurationOp, Expr, ExprId};
 use super::exec::binary::changes_meaning;
@@ -15,26 +18,26 @@ use super::signature::FunctionName;
 use super::value_type::ValueType;
 use crate::model::{METRIC_NAME, MatchOp};
 
-/// Why steps of a query cannot be told apart.
+/// The reason why a query's steps cannot be cached independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Entangled {
-    /// It depends on where the range begins or ends: `@`, `start()`, `end()`, `range()`, `step()`.
+    /// The query depends on its time range: `@`, `start()`, `end()`, `range()`, `step()`.
     Range,
-    /// Series with several metric names lose them: whether two become equal is asked of the whole range.
+    /// Names are dropped from series of several metrics, and collisions are checked across the entire range.
     Names,
-    /// The order of series decides, and it depends on which series the range has.
+    /// The result depends on series order, which depends on the series present in the range.
     Order,
-    /// A parameter that may differ from step to step is judged as a whole.
+    /// A parameter can vary by step and is validated across all steps.
     Parameter,
-    /// Subqueries of which some steps are in no window.
+    /// Some steps of a subquery fall in no outer window.
     Gaps,
-    /// Reset hints of native histograms are looked at: the first one read has none.
+    /// The result depends on histogram reset hints, and the first histogram read has none.
     Hints,
-    /// It reads nothing: cheaper to evaluate than to keep.
+    /// The query reads no series, so it is cheaper to evaluate than to cache.
     Constant,
 }
 
-/// Whose metric the series of a vector are.
+/// How many distinct metric names a vector may contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Names {
     None,
@@ -42,49 +45,49 @@ enum Names {
     Many,
 }
 
-/// What is known of a vector.
+/// Statically inferred properties of a vector.
 #[derive(Debug, Clone, Copy)]
 struct Facts {
     names: Names,
-    /// Which of two series comes first depends on these two alone.
+    /// The relative order of two series does not depend on any other series.
     ordered: bool,
-    /// Native histograms in it may have reset hints.
+    /// The vector's native histograms may carry reset hints.
     hints: bool,
 }
 
 impl Facts {
     const PLAIN: Self = Self { names: Names::None, ordered: true, hints: false };
 
-    /// After an operation that removes the name.
+    /// The properties after an operation that drops the metric name.
     fn nameless(self) -> Result<Self, Entangled> {
         if self.names == Names::Many { Err(Entangled::Names) } else { Ok(Self { names: Names::None, ..self }) }
     }
 
-    /// With names as they may be once series are put together anew.
+    /// The properties after regrouping, which loses the order and yields `names`.
     fn grouped(self, names: Names) -> Self {
         Self { names, ordered: false, ..self }
     }
 }
 
-/// Where an expression stands.
+/// The timing with which an expression is evaluated.
 #[derive(Debug, Clone, Copy)]
 struct Place {
-    /// Distance of the steps it is evaluated on, milliseconds.
+    /// Interval between the expression's steps, in milliseconds.
     step: i64,
-    /// How far behind the query's step its own may lie, milliseconds.
+    /// How far its evaluation time can lie after the query's step, in milliseconds.
     ahead: i64,
     in_subquery: bool,
 }
 
-/// How far behind a step the newest sample may lie that its value depends on, milliseconds. The durations of the tree
-/// are folded; `step` is that of the query.
+/// Returns how far after a step its newest input sample can lie, in milliseconds. `step` is the query's step, and the
+/// AST's durations must already be folded.
 pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, Entangled> {
     let on_range = |e: &Expr| matches!(e, Expr::Duration(d) if matches!(d.op, DurationOp::Step | DurationOp::Range));
     if ast.nodes.iter().any(|node| on_range(&node.expr)) {
         return Err(Entangled::Range);
     }
     let (places, reach) = places(ast, step, options)?;
-    // Operands stand before what uses them.
+    // Operands precede their consumers.
     let mut facts: Vec<Facts> = Vec::with_capacity(ast.nodes.len());
     for (at, place) in places.iter().enumerate() {
         facts.push(match place {
@@ -95,7 +98,7 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, Entangle
     reach.ok_or(Entangled::Constant)
 }
 
-/// Where each expression stands (`None` for those that are no operand), and the reach if anything is read.
+/// Returns each expression's context (`None` if it is not an operand), and the reach if the query has a selector.
 fn places(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<Place>>, Option<i64>), Entangled> {
     let mut places: Vec<Option<Place>> = vec![None; ast.nodes.len()];
     let mut reach = None;
@@ -132,12 +135,12 @@ fn places(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<Plac
     Ok((places, reach))
 }
 
-/// Only what looks ahead counts: offsets into the past are not made up for by it.
+/// Accumulates negative (future) offsets. Positive offsets do not cancel them.
 fn ahead_of(ahead: i64, offset: i64) -> i64 {
     ahead.saturating_add(offset.saturating_neg().max(0))
 }
 
-/// What is known of the operands of an expression.
+/// Infers an expression's properties from those of its operands.
 struct Known<'a> {
     ast: &'a Ast,
     facts: &'a [Facts],
@@ -227,7 +230,7 @@ impl Known<'_> {
             F::Scalar | F::Absent | F::AbsentOverTime => Ok(Facts::PLAIN),
             F::LastOverTime | F::FirstOverTime => Ok(input),
             F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => Facts { hints: false, ..input }.nameless(),
-            // Within a subquery they speak up unless there is but one inner step.
+            // In a subquery, these warn unless there is only one inner step, which depends on the range.
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if place.in_subquery => Err(Entangled::Range),
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc => Ok(input.grouped(input.names)),
             F::LabelReplace | F::LabelJoin => {

@@ -1,23 +1,19 @@
 //! Tokens of PromQL.
 //!
-//! *Invariants:* [`Token::describe`] words a token as Prometheus does in `unexpected …`.
+//! *Invariants:* [`Token::describe`] matches Prometheus' wording in `unexpected …` errors.
 //!
-//! *Not here:* how text is cut into tokens (`lexer`).
+//! *Not here:* scanning (`lexer`).
 
 use super::operator::{AggregateOp, BinaryOp};
 use super::position::Span;
 use crate::model::labels::Quoted;
 
-/// A token and where it stands.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Token {
-    /// What it is.
     pub kind: Kind,
-    /// Its bytes.
     pub span: Span,
 }
 
-/// Kinds of tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Eof,
@@ -44,7 +40,7 @@ pub(super) enum Kind {
     Word(Keyword),
 }
 
-/// Words with a meaning of their own that are neither operators nor aggregations.
+/// Keywords other than binary and aggregation operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keyword {
     Bool,
@@ -81,7 +77,7 @@ impl Keyword {
 }
 
 impl Kind {
-    /// The kind of a word, in lower case; `None` for an ordinary identifier.
+    /// Classifies a lower-case word; `None` for an ordinary identifier.
     pub fn of_word(word: &str) -> Option<Self> {
         Some(match word {
             "and" => Self::Op(BinaryOp::And),
@@ -147,12 +143,11 @@ impl Kind {
 }
 
 impl Token {
-    /// The token's text.
     pub fn text(self, query: &str) -> &str {
         query.get(self.span.start as usize..self.span.end as usize).unwrap_or_default()
     }
 
-    /// The token in an error message.
+    /// Describes the token for an error message.
     pub fn describe(self, query: &str) -> String {
         let text = self.text(query);
         match self.kind {
@@ -170,7 +165,7 @@ impl Token {
     }
 }
 
-/// Quoted, cut to ten characters when longer than ten bytes.
+/// Quotes `text`, truncated to ten characters if it is longer than ten bytes.
 fn shortened(text: &str) -> String {
     if text.len() <= 10 {
         return Quoted(text).to_string();

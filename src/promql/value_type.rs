@@ -11,7 +11,7 @@ use std::fmt;
 pub enum ValueType {
     /// One float.
     Scalar,
-    /// Bytes.
+    /// A byte string, not necessarily UTF-8.
     String,
     /// One sample per series.
     Vector,
@@ -20,7 +20,7 @@ pub enum ValueType {
 }
 
 impl ValueType {
-    /// The name in JSON answers: `vector`, `matrix`.
+    /// The name in JSON responses: `vector`, `matrix`.
     pub fn raw_name(self) -> &'static str {
         match self {
             Self::Scalar => "scalar",
@@ -41,7 +41,7 @@ impl ValueType {
 }
 
 impl fmt::Display for ValueType {
-    /// The documented name.
+    /// Writes [`ValueType::documented_name`].
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.documented_name())
     }

@@ -1,13 +1,16 @@
-//! Aggregations that take series one by one: `sum avg min max count group stddev stdvar`.
+//! Streaming aggregations, which consume one series at a time: `sum avg min max count group stddev stdvar`.
 //!
-//! *Invariants:* samples of a group are added in an order that labels alone decide (that of reading for stored series), so
-//! that a sum is the same whatever else the range holds; compensated, as Prometheus does. Only variances of what is
-//! computed already take it as it comes. A group holds a few numbers per step and no series.
+//! *Invariants:*
+//! - A group's samples are added in an order that depends only on labels (read order for stored series), so a sum does
+//!   not depend on which other series are in the range. The exception is a variance over computed series, which uses
+//!   input order.
+//! - Sums are compensated, as in Prometheus.
+//! - A group stores a few numbers per step, and no series.
+//! - Each storage partition has its own cells, merged in partition order at the end, so a sum is the same whichever
+//!   cluster node computes which partition.
 //!
-//! Series of different partitions of the storage go to different cells, which are merged in order of partitions at the end:
-//! what a partition adds to a sum is the same number whoever computes it, and so is the sum.
-//!
-//! *Not here:* what the cells are (`cells`), parts that others computed (`partial`), aggregations that need all series of a group at once (`select_k`).
+//! *Not here:* the accumulators (`cells`), remote partial results (`partial`), aggregations that need all series of a
+//! group at once (`select_k`).
 
 use std::sync::Arc;
 
@@ -29,7 +32,7 @@ pub fn key_labels(grouping: &[Arc<str>], without: bool) -> KeyLabels {
     if without { KeyLabels::all_but(grouping) } else { KeyLabels::only(grouping) }
 }
 
-/// An aggregation under way.
+/// The state of a running aggregation.
 pub struct Aggregation {
     op: AggregateOp,
     keys: KeyLabels,
@@ -37,37 +40,37 @@ pub struct Aggregation {
     span: Span,
     index: KeyIndex,
     groups: Vec<Group>,
-    /// What it has to say; said after what its input has to say.
+    /// The aggregation's own annotations, emitted after those of its input.
     notes: Annotations,
     buf: String,
-    /// The first series of each group by labels, kept where ranks of others' series are not known.
+    /// Each group's first series in label order. Only stored when mergeable, because remote series have no rank.
     firsts: Option<Vec<Labels>>,
 }
 
-/// Where a series stands.
+/// The rank and partition of a series.
 #[derive(Debug, Clone, Copy)]
 pub struct Place {
-    /// Its position in order of labels.
+    /// Position in label order.
     pub rank: u32,
-    /// The partition of the storage that holds it.
+    /// The storage partition that holds the series.
     pub partition: u32,
 }
 
 struct Group {
     labels: Labels,
     dropped: bool,
-    /// Lowest rank of its series.
+    /// Lowest rank among the group's series.
     first: u32,
-    /// By partition, ascending. Where the order of series does not matter all are of partition 0.
+    /// Cells in ascending partition order. Order-independent operators use only partition 0.
     parts: Vec<(u32, Cells)>,
-    /// The part that took a series last.
+    /// Index of the most recently used entry of `parts`.
     last: usize,
-    /// Sums or means of native histograms; empty until the first one comes.
+    /// Per-step sums or means of native histograms; empty until the first histogram arrives.
     histograms: Vec<Option<Box<HistogramCell>>>,
 }
 
 impl Aggregation {
-    /// An empty aggregation; `span` is the place of its input in the text.
+    /// Creates an empty aggregation; `span` locates its input in the query.
     pub fn new(op: AggregateOp, keys: KeyLabels, steps: usize, span: Span) -> Self {
         Self {
             op,
@@ -82,17 +85,17 @@ impl Aggregation {
         }
     }
 
-    /// The same, to be merged with what others make of other partitions. It takes no native histograms.
+    /// Enables merging with partial results of other partitions. A mergeable aggregation rejects native histograms.
     pub fn mergeable(self) -> Self {
         Self { firsts: Some(Vec::new()), ..self }
     }
 
-    /// Whether it is to be merged with others.
     pub fn is_mergeable(&self) -> bool {
         self.firsts.is_some()
     }
 
-    /// Takes one series; `nameless` when its name is to be taken for absent. What is kept of it is held.
+    /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
+    /// absent.
     pub fn push(&mut self, series: &Series, place: Place, nameless: bool, budget: &mut Budget) -> Result<(), Error> {
         let rank = place.rank;
         self.keys.write(&mut self.buf, &series.labels, nameless);
@@ -126,13 +129,13 @@ impl Aggregation {
         Ok(())
     }
 
-    /// Whether the order of series makes a last bit of difference at most. Variances go digits apart: they are taken in the
-    /// order in which the input comes, as Prometheus does.
+    /// Whether series order affects at most the last bit of the result. Variances can differ by several digits, so they
+    /// consume series in input order, as in Prometheus.
     pub fn is_compensated(&self) -> bool {
         !matches!(self.op, AggregateOp::Stddev | AggregateOp::Stdvar)
     }
 
-    /// Takes what somebody else computed; its cells are held already.
+    /// Merges a row of a remote partial result. Its cells have already been charged.
     pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
         let firsts = self.firsts.get_or_insert_default();
         let (n, new) = self.index.number(row.labels.canonical(), budget)?;
@@ -148,12 +151,12 @@ impl Aggregation {
         match group.parts.binary_search_by_key(&row.partition, |(partition, _)| *partition) {
             Err(at) => group.parts.insert(at, (row.partition, row.cells)),
             Ok(at) if !self.op.depends_on_order() => group.parts[at].1.merge(&row.cells),
-            Ok(_) => return Err(Error::NotMergeable("one partition came twice")),
+            Ok(_) => return Err(Error::NotMergeable("a partition was received twice")),
         }
         Ok(())
     }
 
-    /// What there is of each group and partition, for somebody else.
+    /// Converts the state into one row per group and partition, for sending to another cluster node.
     pub fn into_rows(self) -> Vec<Row> {
         let firsts = self.firsts.unwrap_or_default();
         let mut rows = Vec::with_capacity(self.groups.len());
@@ -167,7 +170,7 @@ impl Aggregation {
         rows
     }
 
-    /// The groups in order of the first series of each, by labels.
+    /// Returns one series per group, sorted by the labels of each group's first input series.
     pub fn finish(mut self, notes: &mut Annotations) -> Vec<Series> {
         match self.firsts.take() {
             None => self.groups.sort_by_key(|g| g.first),
@@ -203,7 +206,7 @@ impl Group {
         Self { labels, dropped: false, first, parts: Vec::new(), last: 0, histograms: Vec::new() }
     }
 
-    /// The cells of a partition.
+    /// Returns a partition's cells, creating them if needed.
     #[inline(always)]
     fn cells(
         &mut self,
@@ -225,7 +228,7 @@ impl Group {
         Ok(&mut self.parts[self.last].1)
     }
 
-    /// The cells of all partitions as one.
+    /// Merges the cells of all partitions.
     fn take_cells(&mut self) -> Cells {
         let mut parts = std::mem::take(&mut self.parts).into_iter().map(|(_, cells)| cells);
         let first = parts.next().unwrap_or_else(|| unreachable!("BUG: a group without a series"));
@@ -235,7 +238,7 @@ impl Group {
         })
     }
 
-    /// Takes the histograms of a series; returns how many bytes more are held.
+    /// Adds the histograms of a series; returns the number of additional bytes held.
     fn push_histograms(
         &mut self,
         op: AggregateOp,
@@ -265,7 +268,7 @@ impl Group {
                         slot if floats => *slot = Some(Box::new(HistogramCell::behind_floats())),
                         slot => {
                             *slot = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
-                            // Indexes and compensated counts take two and a half times the room of counts.
+                            // Indexes plus compensated counts need 2.5 times the memory of plain counts.
                             grown += 3 * h.heap_bytes();
                         }
                     }

@@ -1,6 +1,6 @@
 //! Binary operators on single samples and on columns.
 //!
-//! *Invariants:* an operator that has no meaning for a pair of sample types drops the pair and says so.
+//! *Invariants:* an operator that is undefined for a pair of sample types drops the pair and adds an annotation.
 //!
 //! *Not here:* which series are paired (`join`).
 
@@ -16,25 +16,23 @@ use crate::promql::histogram::{Combined, Keep, add, compacted, divided, same, sc
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 
-/// Whether the outcome of an operator is another metric: its name is dropped.
+/// Whether the operator changes the meaning of a metric, so that the metric name is dropped.
 pub fn changes_meaning(op: BinaryOp) -> bool {
     use BinaryOp as B;
     matches!(op, B::Add | B::Sub | B::Mul | B::Div | B::Mod | B::Pow | B::Atan2)
 }
 
-/// An operator and how its outcome is wanted.
+/// A binary operator, applied element-wise.
 #[derive(Debug, Clone, Copy)]
 pub struct Elements {
-    /// Operator.
     pub op: BinaryOp,
-    /// Comparisons answer 0 or 1.
+    /// Comparisons return 0 or 1 instead of filtering.
     pub return_bool: bool,
-    /// Place of the operation in the text.
     pub span: Span,
 }
 
 impl Elements {
-    /// Whether the operator has a meaning for a pair of samples: one without is dropped as if it had not been matched.
+    /// Whether the operator is defined for a pair of samples. If not, the pair is dropped as though it had not matched.
     pub fn is_possible(&self, lhs: &Sample, rhs: &Sample) -> bool {
         use BinaryOp as B;
         use Sample::{Float as F, Histogram as H};
@@ -48,7 +46,7 @@ impl Elements {
         }
     }
 
-    /// What the operator makes of a pair: `None` where the types do not fit or a comparison filters it out.
+    /// Applies the operator to a pair; `None` if the types are incompatible or a comparison filters it out.
     pub fn pair(&self, lhs: &Sample, rhs: &Sample, notes: &mut Annotations) -> Option<Sample> {
         use Sample::{Float as F, Histogram as H};
         let histogram = |h: Histogram| Some(H(Arc::new(compacted(h))));
@@ -79,7 +77,7 @@ impl Elements {
         None
     }
 
-    /// The sum or difference of two histograms; `None` where their buckets do not fit.
+    /// The sum or difference of two histograms; `None` if their bucket layouts are incompatible.
     fn histograms(&self, a: &Histogram, b: &Histogram, notes: &mut Annotations) -> Option<Histogram> {
         let subtract = self.op == BinaryOp::Sub;
         let (operation, combined) = if subtract { ("subtraction", sub(a, b)) } else { ("addition", add(a, b)) };
@@ -100,7 +98,7 @@ impl Elements {
         Some(histogram)
     }
 
-    /// The outcome for two floats; [`ABSENT`] where a comparison filters the pair out.
+    /// Applies the operator to two floats; [`ABSENT`] if a comparison filters the pair out.
     #[inline(always)]
     fn floats(&self, a: f64, b: f64) -> f64 {
         if !self.op.is_comparison() {
@@ -116,7 +114,7 @@ impl Elements {
         }
     }
 
-    /// Two columns step by step: `out` gets a sample where both have one (and a comparison keeps it).
+    /// Applies the operator at each step where both columns have a sample, writing the results to `out`.
     pub fn columns(&self, lhs: &Column, rhs: &Column, out: &mut Column, notes: &mut Annotations) {
         let trims = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
         if !lhs.histograms.is_empty() || !rhs.histograms.is_empty() || trims {
@@ -139,7 +137,8 @@ impl Elements {
         }
     }
 
-    /// A column and a scalar; a comparison keeps the column's samples, whichever side they are on.
+    /// Applies the operator to a column and a scalar in place. A filter keeps the column's value, whichever side it is
+    /// on.
     pub fn with_scalar(&self, column: &mut Column, scalar: &ScalarColumn, scalar_left: bool, notes: &mut Annotations) {
         let trims = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
         if !column.histograms.is_empty() || trims {

@@ -1,9 +1,9 @@
-//! Functions of whole vectors.
+//! Functions that need an entire instant vector.
 //!
-//! *Invariants:* arguments come in the order of the call; types were checked before. What is made is held, and every series
-//! checks for cancellation.
+//! *Invariants:* arguments are in call order and already type-checked. Output is charged to the budget, and
+//! cancellation is checked for every series.
 //!
-//! *Not here:* functions of single series (`stage`, `range`), `info` (`info`).
+//! *Not here:* per-series functions (`stage`, `range`), the `info` function (`info`).
 
 use super::classic::{Histograms, with_metric};
 use super::column::{Column, ScalarColumn, Series, Value, Vector};
@@ -22,32 +22,26 @@ use crate::promql::histogram::{NanObservations, fraction, quantile};
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// A call with its arguments' values.
+/// A function call with evaluated arguments.
 pub struct Call {
-    /// Which function.
     pub function: FunctionName,
-    /// Values of the arguments.
     pub args: Vec<Value>,
-    /// Places of the arguments in the text.
+    /// One span per argument.
     pub spans: Vec<Span>,
-    /// Place of the call in the text.
     pub span: Span,
-    /// Steps.
     pub grid: StepGrid,
-    /// There is one step, and it is no step among others: order may mean something.
+    /// The grid is a single instant, so the order of series can be significant.
     pub instant: bool,
-    /// How names are removed.
     pub removal: NameRemoval,
 }
 
-/// Whether the columns of a function's vector are those of its outcome.
+/// Whether the function reuses its input columns for its result.
 pub fn works_in_place(function: FunctionName) -> bool {
     use FunctionName as F;
     matches!(function, F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc | F::LabelReplace | F::LabelJoin)
 }
 
 impl Call {
-    /// Evaluates the call.
     pub fn eval(mut self, notes: &mut Annotations, budget: &mut Budget) -> Result<Value, Error> {
         use FunctionName as F;
         match self.function {
@@ -72,7 +66,7 @@ impl Call {
             F::HistogramFraction => self.histogram_fraction(notes, budget),
             name => match time::calendar(name) {
                 Some(f) => Ok(one_series(self.grid.iter().map(|t| f(t.div_euclid(1000) as f64)).collect())),
-                None => Err(Error::query(format!("function {name:?} is not there yet"))),
+                None => Err(Error::query(format!("function {name:?} is not implemented"))),
             },
         }
     }
@@ -95,7 +89,7 @@ impl Call {
         }
     }
 
-    /// A string argument as text; label names and values are UTF-8.
+    /// Takes a string argument, which must be UTF-8 like all label names and values.
     fn text(&mut self, i: usize, what: &str) -> Result<String, Error> {
         match self.take(i) {
             Value::Text(bytes) => match String::from_utf8(bytes.into_vec()) {
@@ -120,7 +114,7 @@ impl Call {
             }
             series.retain(|s| !s.column.is_empty());
             if self.instant {
-                // NaN last either way.
+                // NaN sorts last in both directions.
                 let key = |s: &Series| if descending { s.column.values[0] } else { -s.column.values[0] };
                 series = sorted(series, |a, b| nan_first(&key(b), &key(a)), budget)?;
             }
@@ -256,7 +250,7 @@ impl Call {
         let (mut out, mut index) = (Vec::<Series>::new(), KeyIndex::default());
         for q in &qs {
             for s in self.quantiles(&histograms, q, self.spans[0], notes, budget)? {
-                // The quantile may differ from step to step, and with it the label.
+                // The quantile, and therefore the label value, can vary by step.
                 for (step, v) in s.column.values.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
                     let value = open_metrics_float(q.at(step));
                     let labels = s.labels.to_builder().set(&label, &value).build();
@@ -301,7 +295,7 @@ impl Call {
         self.finish(out, budget)
     }
 
-    /// Removes names, at once if that is how it is done.
+    /// Drops empty series and, unless name removal is delayed, removes metric names.
     fn finish(&self, mut series: Vec<Series>, budget: &mut Budget) -> Result<Value, Error> {
         series.retain(|s| !s.column.is_empty());
         if self.removal == NameRemoval::AtOnce {
@@ -314,7 +308,7 @@ impl Call {
     }
 }
 
-/// Appends a series whose name is to go, and holds it.
+/// Appends a series marked for name removal and charges it to the budget.
 fn keep(out: &mut Vec<Series>, labels: &Labels, column: Column, budget: &mut Budget) -> Result<(), Error> {
     let series = Series { labels: labels.clone(), dropped: true, column };
     budget.hold(0, series.bytes())?;

@@ -1,47 +1,39 @@
-//! What a group of an aggregation keeps for each step.
+//! Per-step accumulators (cells) of an aggregation group.
 //!
-//! *Invariants:* cells of one operation and number of steps have one shape. Merging is a function of the two cells alone, so
-//! cells of the same series merged in the same order are the same bit for bit, wherever they were computed.
+//! *Invariants:* the layout depends only on the operator and the number of steps. Merging is a pure function of its two
+//! operands, so cells of the same series merged in the same order are bit-identical wherever they were computed.
 //!
-//! *Not here:* which cells there are and in which order they are merged (`aggregate`), native histograms (`histogram_cell`).
+//! *Not here:* grouping and merge order (`aggregate`), native histograms (`histogram_cell`).
 
 use crate::promql::functions::kahan::{self, Mean};
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
 
-/// One place per step; [`ABSENT`] in the first column where there was no sample yet.
+/// One accumulator per step. The first column is [`ABSENT`] at steps that have no sample yet.
 #[derive(Debug, Clone)]
 pub enum Cells {
     /// Compensated sums.
     Sum {
-        /// The sum.
         sum: Vec<f64>,
-        /// What it lost.
+        /// Kahan compensation terms.
         c: Vec<f64>,
     },
-    /// Means.
     Avg(Vec<Option<Mean>>),
-    /// Lowest values.
     Min(Vec<f64>),
-    /// Highest values.
     Max(Vec<f64>),
-    /// Numbers of samples.
     Count(Vec<f64>),
-    /// Ones.
+    /// Only presence matters: the result is always 1.
     Group(Vec<f64>),
-    /// Squared distances from the mean, means, numbers.
+    /// State of Welford's algorithm.
     Variance {
-        /// Sum of squared distances.
+        /// Sum of squared deviations from the mean.
         m2: Vec<f64>,
-        /// Mean.
         mean: Vec<f64>,
-        /// Number of samples.
         count: Vec<f64>,
     },
 }
 
 impl Cells {
-    /// Cells without a sample.
     pub fn new(op: AggregateOp, steps: usize) -> Self {
         let empty = || vec![ABSENT; steps];
         let zero = || vec![0.0; steps];
@@ -56,7 +48,6 @@ impl Cells {
         }
     }
 
-    /// Bytes of one step.
     pub fn bytes_per_step(op: AggregateOp) -> usize {
         match op {
             AggregateOp::Avg => size_of::<Option<Mean>>(),
@@ -66,7 +57,7 @@ impl Cells {
         }
     }
 
-    /// Whether there was a float on a step.
+    /// Whether a float has been added at `step`.
     pub fn has(&self, step: usize) -> bool {
         match self {
             Self::Avg(means) => means[step].is_some(),
@@ -77,7 +68,7 @@ impl Cells {
         }
     }
 
-    /// Takes the values of a series.
+    /// Adds the values of one series.
     pub fn push(&mut self, values: &[f64]) {
         match self {
             Self::Sum { sum, c } => push_sum(sum, c, values),
@@ -117,7 +108,7 @@ impl Cells {
         }
     }
 
-    /// Takes cells of the same operation and number of steps, of series that come after all of these.
+    /// Merges in the cells of later series. Both must have the same operator and number of steps.
     pub fn merge(&mut self, after: &Self) {
         match (self, after) {
             (Self::Sum { sum, c }, Self::Sum { sum: sums, c: lost }) => {
@@ -146,11 +137,11 @@ impl Cells {
             (Self::Max(max), Self::Max(values)) => fold(max, values, higher),
             (Self::Count(count), Self::Count(values)) => fold(count, values, |a, v| a + v),
             (Self::Group(group), Self::Group(values)) => fold(group, values, |_, _| 1.0),
-            _ => unreachable!("BUG: variances and cells of two operations are not merged"),
+            _ => unreachable!("BUG: cannot merge variances, or cells of different operators"),
         }
     }
 
-    /// The values.
+    /// Returns the final values; `root` turns variances into standard deviations.
     pub fn finish(&mut self, root: bool) -> Vec<f64> {
         match self {
             Self::Sum { sum, c } => {
@@ -175,8 +166,8 @@ impl Cells {
         }
     }
 
-    /// Appends the columns, each value as eight bytes. A mean is three: its value, what it lost, and how many values it is
-    /// of, negative where the value is a mean rather than a sum.
+    /// Appends the columns to `out`, eight bytes per value. A mean is three values: the running value, its compensation
+    /// and the count, which is negative if the running value is a mean rather than a sum.
     pub fn write(&self, out: &mut Vec<u8>) {
         let mut column = |values: &[f64]| values.iter().for_each(|v| out.extend_from_slice(&v.to_le_bytes()));
         match self {
@@ -190,8 +181,8 @@ impl Cells {
         }
     }
 
-    /// Takes off `data` what [`Cells::write`] wrote; `None` where it is too short. Nothing larger than what is there is
-    /// allocated.
+    /// Consumes the output of [`Cells::write`] from `data`; `None` if truncated. The length is checked before
+    /// allocating.
     pub fn read(op: AggregateOp, steps: usize, data: &mut &[u8]) -> Option<Self> {
         let columns = match op {
             AggregateOp::Min | AggregateOp::Max | AggregateOp::Count | AggregateOp::Group => 1,

@@ -1,8 +1,8 @@
-//! The histograms of a vector, for `histogram_quantile`, `histogram_quantiles` and `histogram_fraction`: native ones, and
-//! classic ones put together from bucket series.
+//! Collects the native and classic histograms of a vector, for `histogram_quantile`, `histogram_quantiles` and
+//! `histogram_fraction`.
 //!
-//! *Invariants:* buckets belong together when their labels without `le` are equal. Where a classic and a native histogram
-//! have the same labels, both are ignored on the steps on which both are there.
+//! *Invariants:* bucket series form one classic histogram if their labels are equal apart from `le`. If a classic and a
+//! native histogram have the same labels, both are ignored at the steps where both are present.
 //!
 //! *Not here:* quantiles of a list of buckets (`functions::quantile`) and of a native histogram (`promql::histogram`).
 
@@ -25,14 +25,14 @@ pub struct Classic {
     /// Labels without `le`.
     pub labels: Labels,
     members: Vec<(f64, usize)>,
-    /// The series with native histograms of the same labels.
+    /// Index of the native histogram series with the same labels.
     twin: Option<usize>,
 }
 
 /// The native histograms of a series.
 pub struct Native {
     series: usize,
-    /// The classic histogram of the same labels.
+    /// Index of the classic histogram with the same labels.
     twin: Option<usize>,
 }
 
@@ -43,12 +43,12 @@ pub struct Histograms {
     pub classic: Vec<Classic>,
     /// Native histograms in order of their series.
     pub native: Vec<Native>,
-    /// Annotations name the metric: not where names are removed at once, of which nothing is known any more then.
+    /// Whether annotations include the metric name, which is only available with delayed name removal.
     named: bool,
 }
 
 impl Histograms {
-    /// Groups the buckets of a vector; `span` is its place in the text, `named` says whether annotations name metrics.
+    /// Groups the bucket series of a vector. `span` locates it in the query; `named` adds metric names to annotations.
     pub fn of(
         series: Vec<Series>,
         span: Span,
@@ -85,7 +85,7 @@ impl Histograms {
             classic[n].members.push((upper, i));
         }
         for Classic { members, .. } in &mut classic {
-            // Of bounds that are equal as numbers the counts are added: in an order that labels decide.
+            // Counts of numerically equal bounds are summed, so break ties by labels for a deterministic order.
             members.sort_by(|(a, i), (b, j)| a.total_cmp(b).then_with(|| series[*i].labels.cmp(&series[*j].labels)));
         }
         for native in &mut native {
@@ -102,13 +102,13 @@ impl Histograms {
         &self.series[native.series].labels
     }
 
-    /// A function of each native histogram, on its step.
+    /// Applies `f` to the native histogram at each step.
     pub fn map_native(&self, native: &Native, mut f: impl FnMut(usize, &Histogram) -> f64) -> Column {
         let column = &self.series[native.series].column;
         let mut out = Column::absent(column.values.len());
         for (step, h) in &column.histograms {
             let step = *step as usize;
-            // The annotation about both being there comes from the classic one.
+            // The conflict is annotated when the classic histogram is evaluated.
             if !native.twin.is_some_and(|twin| self.is_there(&self.classic[twin], step)) {
                 out.values[step] = f(step, h);
             }
@@ -120,7 +120,7 @@ impl Histograms {
         classic.members.iter().any(|(_, i)| !is_absent(self.series[*i].column.values[step]))
     }
 
-    /// The buckets of a classic histogram on one step; empty where a native histogram of the same name is there too.
+    /// Fills `out` with a classic histogram's buckets at `step`; empty if it conflicts with a native histogram there.
     pub fn buckets(&self, classic: &Classic, step: usize, out: &mut Vec<Bucket>, span: Span, notes: &mut Annotations) {
         out.clear();
         for (upper, i) in &classic.members {
@@ -183,12 +183,12 @@ impl Histograms {
     }
 }
 
-/// Go's `ParseFloat` as far as bounds need it.
+/// Parses an `le` value; covers the subset of Go's `ParseFloat` that bounds need.
 fn parse_bound(text: &str) -> Option<f64> {
     text.parse().ok()
 }
 
-/// Appends the metric's name to an annotation, if there is one.
+/// Appends the metric name, if any, to an annotation.
 pub fn with_metric(text: String, metric: &str) -> String {
     if metric.is_empty() { text } else { format!("{text} for metric name {}", Quoted(metric)) }
 }
@@ -201,7 +201,7 @@ fn note_repair(repair: Repair, t: i64, span: Span, metric: &str, notes: &mut Ann
     notes.forced_monotonicity(span, with_metric(text, metric), found);
 }
 
-/// All labels but `le`, the name included.
+/// The grouping key of bucket series: all labels except `le`, including the metric name.
 struct BucketKeys;
 
 impl BucketKeys {

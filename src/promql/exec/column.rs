@@ -1,21 +1,18 @@
-//! Values of expressions while a query runs: dense columns, one place per step.
+//! Intermediate values of a running query: dense columns with one element per step.
 //!
-//! *Invariants:* all columns of one node have as many places as its grid has steps. Where a sample is a native
-//! histogram its place in `values` is [`ABSENT`] and `histograms` holds it, ascending by step.
+//! *Invariants:* every column of a plan node has one element per step of the node's grid. For a native histogram,
+//! `values` holds [`ABSENT`] and the sample is in `histograms`, which is sorted by step.
 //!
-//! *Not here:* results as callers get them (`exec::result`).
+//! *Not here:* the result types returned to callers (`exec::result`).
 
 use std::sync::Arc;
 
 use crate::model::{Histogram, Labels};
 use crate::promql::functions::window::{ABSENT, is_absent};
 
-/// One sample.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Sample {
-    /// A float.
     Float(f64),
-    /// A native histogram.
     Histogram(Arc<Histogram>),
 }
 
@@ -29,19 +26,18 @@ pub struct Column {
 }
 
 impl Column {
-    /// An empty column of `steps` places.
+    /// Creates a column of `steps` absent values.
     pub fn absent(steps: usize) -> Self {
         Self { values: vec![ABSENT; steps], histograms: Vec::new() }
     }
 
-    /// Empties the column and gives it `steps` places, keeping the memory.
+    /// Resets the column to `steps` absent values, reusing its allocation.
     pub fn reset(&mut self, steps: usize) {
         self.values.clear();
         self.values.resize(steps, ABSENT);
         self.histograms.clear();
     }
 
-    /// The histogram at a step.
     pub fn histogram(&self, step: usize) -> Option<&Arc<Histogram>> {
         if self.histograms.is_empty() {
             return None;
@@ -50,7 +46,6 @@ impl Column {
         Some(&self.histograms[at].1)
     }
 
-    /// The sample at a step.
     pub fn sample(&self, step: usize) -> Option<Sample> {
         let v = self.values[step];
         if !is_absent(v) {
@@ -69,7 +64,7 @@ impl Column {
         self.histograms.is_empty() && self.values.iter().all(|v| is_absent(*v))
     }
 
-    /// Puts a sample at a step; steps with histograms must come in order.
+    /// Sets the sample at `step`. Histograms must be added in step order.
     pub fn put(&mut self, step: usize, sample: Sample) {
         match sample {
             Sample::Float(v) => self.values[step] = v,
@@ -77,7 +72,7 @@ impl Column {
         }
     }
 
-    /// Takes over the samples of another column; `false` when both have one at the same step.
+    /// Merges in the samples of `other`; returns `false` if both have a sample at the same step.
     #[must_use]
     pub fn merge(&mut self, other: &Column) -> bool {
         if (0..other.values.len()).any(|step| other.has(step) && self.has(step)) {
@@ -88,13 +83,13 @@ impl Column {
         }
         if !other.histograms.is_empty() {
             self.histograms.extend_from_slice(&other.histograms);
-            // Histograms of the two may interleave.
+            // The two columns' histograms may interleave.
             self.histograms.sort_by_key(|(s, _)| *s);
         }
         true
     }
 
-    /// Number of samples; a histogram counts for as many as take its room.
+    /// Number of samples; a histogram counts as one sample per 16 bytes.
     pub fn samples(&self) -> usize {
         let histograms: usize = self.histograms.iter().map(|(_, h)| h.heap_bytes().div_ceil(16)).sum();
         self.values.iter().filter(|v| !is_absent(**v)).count() + histograms
@@ -109,11 +104,10 @@ impl Column {
 /// A series of an instant vector.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Series {
-    /// Labels; with delayed name removal they still hold a name that is already `dropped`.
+    /// With delayed name removal, the labels still contain the name even if `dropped` is set.
     pub labels: Labels,
     /// The metric name (and type and unit) is to be removed at the end of the query.
     pub dropped: bool,
-    /// Samples.
     pub column: Column,
 }
 
@@ -127,9 +121,9 @@ impl Series {
 /// An instant vector.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Vector {
-    /// Series in a fixed order.
+    /// Series in a deterministic order.
     pub series: Vec<Series>,
-    /// The order means something (`sort`, `topk`) and has to be kept in the answer of an instant query.
+    /// The order is significant (`sort`, `topk`) and must be preserved in the result of an instant query.
     pub ordered: bool,
 }
 
@@ -142,14 +136,13 @@ impl From<Vec<Series>> for Vector {
 /// A scalar on each step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScalarColumn {
-    /// The same everywhere.
+    /// The same value at every step.
     Same(f64),
     /// One value per step.
     Steps(Vec<f64>),
 }
 
 impl ScalarColumn {
-    /// The value on a step.
     #[inline(always)]
     pub fn at(&self, step: usize) -> f64 {
         match self {
@@ -158,7 +151,7 @@ impl ScalarColumn {
         }
     }
 
-    /// One value per step.
+    /// Expands the scalar to one value per step.
     pub fn to_vec(&self, steps: usize) -> Vec<f64> {
         match self {
             Self::Same(v) => vec![*v; steps],
@@ -167,21 +160,20 @@ impl ScalarColumn {
     }
 }
 
-/// The value of a node.
+/// The value of a plan node.
 #[derive(Debug, Clone)]
 pub enum Value {
-    /// A scalar.
     Scalar(ScalarColumn),
     /// A string, not necessarily UTF-8.
     Text(Box<[u8]>),
     /// An instant vector.
     Vector(Vector),
-    /// A range vector: the answer of an instant query.
+    /// A range vector; only occurs as the result of an instant query.
     Matrix(Vec<super::result::RangeSeries>),
 }
 
 impl Value {
-    /// Samples and bytes of it.
+    /// Returns `(samples, bytes)` held.
     pub fn size(&self) -> (usize, usize) {
         match self {
             Self::Scalar(ScalarColumn::Steps(v)) => (v.len(), 8 * v.len()),

@@ -1,10 +1,10 @@
-//! What bounds a running query: samples, bytes, cancellation.
+//! Sample limits, memory limits and cancellation of a running query.
 //!
-//! *Invariants:* every series checks for cancellation; every column kept is counted when it is made, and counts until the
-//! node that uses it is done. What is counted here is taken from the query's [`Meter`] too, in steps, so that a column
-//! costs no atomic operation.
+//! *Invariants:* cancellation is checked for every series. A retained column is charged from its creation until the
+//! plan node that consumes it finishes. Bytes are also reserved from the query's [`Meter`], in large increments, to
+//! avoid an atomic operation per column.
 //!
-//! *Not here:* the clock: whoever started the query cancels it when its time is up.
+//! *Not here:* timers. The caller cancels the query when it times out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -13,7 +13,7 @@ use super::counts::SampleCounts;
 use super::error::Error;
 use crate::error;
 
-/// Bytes taken from a meter at a time.
+/// Granularity of reservations from a meter.
 const STEP_BYTES: usize = 256 << 10;
 
 const RUNNING: u8 = 0;
@@ -25,17 +25,17 @@ const TIMED_OUT: u8 = 2;
 pub struct CancelToken(Arc<AtomicU8>);
 
 impl CancelToken {
-    /// The client went away.
+    /// Cancels the query because the client disconnected.
     pub fn cancel(&self) {
         self.0.store(CANCELLED, Ordering::Relaxed);
     }
 
-    /// The query's time is up.
+    /// Cancels the query because it timed out.
     pub fn time_out(&self) {
         self.0.store(TIMED_OUT, Ordering::Relaxed);
     }
 
-    /// An error once the query is to stop.
+    /// Fails if the query was cancelled or timed out.
     pub fn check(&self) -> Result<(), Error> {
         match self.0.load(Ordering::Relaxed) {
             RUNNING => Ok(()),
@@ -45,21 +45,21 @@ impl CancelToken {
     }
 }
 
-/// Where the bytes of an evaluation are accounted for together with what was fetched for it, and with other queries.
+/// Memory accounting that an evaluation shares with its fetched data and with other queries.
 pub trait Meter: Send + Sync {
-    /// Takes bytes, all of them or none.
+    /// Reserves all of `bytes`, or fails and reserves nothing.
     fn take(&self, bytes: usize) -> Result<(), error::Error>;
 
-    /// Gives back what was taken.
+    /// Releases reserved bytes.
     fn give_back(&self, bytes: usize);
 }
 
 /// Limits of one query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Most samples in memory at once; a histogram counts for several.
+    /// Maximum samples in memory at once; a histogram counts as several.
     pub max_samples: usize,
-    /// Most bytes of columns in memory at once.
+    /// Maximum bytes of columns in memory at once.
     pub max_bytes: usize,
 }
 
@@ -69,7 +69,7 @@ impl Default for Limits {
     }
 }
 
-/// What a running query holds.
+/// Tracks the samples and bytes a running query holds, and enforces its limits.
 pub struct Budget {
     limits: Limits,
     bytes: usize,
@@ -78,16 +78,16 @@ pub struct Budget {
     pub peak_samples: usize,
     /// Samples read from storage so far.
     pub samples_read: u64,
-    /// Samples per step, where the caller wants to know.
+    /// Per-step sample counts, if requested.
     pub counts: Option<Box<SampleCounts>>,
     cancel: CancelToken,
     meter: Option<Arc<dyn Meter>>,
-    /// Bytes taken from the meter: at least `bytes`.
+    /// Bytes reserved from the meter; at least `bytes`.
     metered: usize,
 }
 
 impl Budget {
-    /// Nothing held yet; bytes are taken from `meter` too, if there is one.
+    /// Creates an empty budget. Charged bytes are also reserved from `meter`, if given.
     pub fn new(limits: Limits, cancel: &CancelToken, meter: Option<Arc<dyn Meter>>) -> Self {
         Self {
             limits,
@@ -102,12 +102,12 @@ impl Budget {
         }
     }
 
-    /// An error once the query is to stop.
+    /// Fails if the query was cancelled or timed out.
     pub fn check(&self) -> Result<(), Error> {
         self.cancel.check()
     }
 
-    /// Takes `samples` and `bytes` until they are released, or the node in work is done.
+    /// Charges `samples` and `bytes` until they are released or the current plan node finishes.
     pub fn hold(&mut self, samples: usize, bytes: usize) -> Result<(), Error> {
         self.samples += samples;
         self.bytes = self.bytes.saturating_add(bytes);
@@ -121,21 +121,21 @@ impl Budget {
         self.take_missing()
     }
 
-    /// Fails where `bytes` more would be too many, before they are allocated.
+    /// Checks that `bytes` more would fit, without charging them. Call it before allocating.
     pub fn room(&mut self, bytes: usize) -> Result<(), Error> {
         self.hold(0, bytes)?;
         self.release(0, bytes);
         Ok(())
     }
 
-    /// Gives back what [`Budget::hold`] took.
+    /// Releases a charge made by [`Budget::hold`].
     pub fn release(&mut self, samples: usize, bytes: usize) {
         self.samples = self.samples.saturating_sub(samples);
         self.bytes = self.bytes.saturating_sub(bytes);
         self.give_surplus_back();
     }
 
-    /// From now on just this is held.
+    /// Replaces all current charges with these totals.
     pub fn settle(&mut self, samples: usize, bytes: usize) -> Result<(), Error> {
         (self.samples, self.bytes) = (samples, bytes);
         self.give_surplus_back();
@@ -146,7 +146,7 @@ impl Budget {
         let Some(meter) = self.meter.as_ref().filter(|_| self.bytes > self.metered) else { return Ok(()) };
         let missing = self.bytes - self.metered;
         let step = missing.next_multiple_of(STEP_BYTES);
-        // Near the limit there may be room for what is needed, and none for a whole step.
+        // Near the limit, the exact amount may fit although a full increment does not.
         let taken = match meter.take(step) {
             Ok(()) => step,
             Err(_) => meter.take(missing).map(|()| missing).map_err(Error::Bytes)?,
@@ -158,7 +158,7 @@ impl Budget {
     fn give_surplus_back(&mut self) {
         let surplus = self.metered.saturating_sub(self.bytes);
         if let Some(meter) = self.meter.as_ref().filter(|_| surplus >= 2 * STEP_BYTES) {
-            // One step is kept: what is released is mostly taken again.
+            // Keep one increment, because released bytes are usually needed again.
             meter.give_back(surplus - STEP_BYTES);
             self.metered -= surplus - STEP_BYTES;
         }
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
     use crate::error::Kind;
 
-    /// Counts what is taken, and how often.
+    /// Counts reserved bytes and calls.
     #[derive(Default)]
     struct Counting {
         held: AtomicUsize,

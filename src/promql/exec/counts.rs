@@ -1,13 +1,14 @@
-//! Samples as Prometheus counts them (`stats=all`): per step of the query.
+//! Per-step sample statistics, counted as in Prometheus (`stats=all`).
 //!
-//! *Invariants:* what a selector sees is counted on each step that sees it (`queryable`), and on the first of them only as
-//! `read`. A histogram counts for as many floats as fit into its memory in Prometheus. What a subquery's inner expression
-//! sees is read, but it is the function over the subquery that is said to use it. A selector counts at each place where it
-//! stands in the query: plans of counted queries are not shared.
+//! *Invariants:*
+//! - A selected sample counts as `queryable` at every step that uses it, and as `read` only at the first.
+//! - A histogram counts as the number of float samples that would occupy the same memory in Prometheus.
+//! - Selectors inside a subquery count only towards `read`; the function over the subquery counts towards `queryable`.
+//! - Every occurrence of a selector counts, so subexpression sharing is disabled for these queries.
 //!
-//! *Not here:* what bounds a query (`exec::control`): nothing is refused by these figures.
+//! *Not here:* limits (`exec::control`). These statistics never cause a query to be rejected.
 //!
-//! Source: Prometheus `util/stats/query_stats.go` and the places in `promql/engine.go` that feed it.
+//! Source: Prometheus `util/stats/query_stats.go` and its callers in `promql/engine.go`.
 
 use super::column::Column;
 use super::reader::RangeSamples;
@@ -15,19 +16,19 @@ use crate::model::{Histogram, StepGrid};
 use crate::promql::functions::window::{Edges, Windows, is_absent};
 use crate::promql::plan::{NodeId, Op, Plan};
 
-/// Bytes of Prometheus' `FloatHistogram` without what its slices hold, and of a timestamp.
+/// Size of Prometheus' `FloatHistogram`, excluding slice contents, plus a timestamp.
 const HISTOGRAM_BYTES: usize = 168 + 8;
 /// Bytes of a float sample in Prometheus.
 const FLOAT_BYTES: usize = 16;
 
-/// Whose steps a node's steps are.
+/// How a plan node's steps map to the query's steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Share {
-    /// Those of the query.
+    /// One to one.
     Steps,
-    /// Its only one stands for all of the query's.
+    /// The node's single step is repeated for all query steps.
     Once,
-    /// Those of a subquery.
+    /// The node is inside a subquery and uses its steps.
     Inside,
 }
 
@@ -38,20 +39,19 @@ pub struct SampleCounts {
     pub grid: StepGrid,
     /// Samples used on each step.
     pub queryable: Vec<u64>,
-    /// Samples that no step before had used.
+    /// Samples at each step that no earlier step used.
     pub read: Vec<u64>,
-    /// By node of the plan.
+    /// Indexed by plan node.
     shares: Vec<Share>,
 }
 
 impl SampleCounts {
-    /// Nothing counted yet.
     pub fn new(plan: &Plan) -> Self {
         let steps = plan.grid.len();
         Self { grid: plan.grid, queryable: vec![0; steps], read: vec![0; steps], shares: shares(plan) }
     }
 
-    /// Counts what an instant vector selector saw of one series.
+    /// Counts the samples that an instant vector selector selected from one series.
     pub fn selected(&mut self, node: NodeId, grid: StepGrid, column: &Column) {
         for (step, v) in column.values.iter().enumerate() {
             if !is_absent(*v) {
@@ -64,7 +64,7 @@ impl SampleCounts {
         }
     }
 
-    /// Counts what the windows of a range vector saw of one series; `stored` tells storage from a subquery's result.
+    /// Counts the samples in the range windows of one series; `stored` is false for the result of a subquery.
     pub fn windowed(&mut self, node: NodeId, windows: &Windows, samples: &RangeSamples, stored: bool) {
         let (mut floats, mut histograms) = (Edges::default(), Edges::default());
         for step in 0..windows.grid.len() {
@@ -75,7 +75,7 @@ impl SampleCounts {
             histograms.advance(&samples.histogram_ts, start, end);
             let sum = |lo: usize, hi: usize| samples.histograms[lo..hi].iter().map(|h| floats_of(h)).sum::<u64>();
             let seen = (floats.hi - floats.lo) as u64 + sum(histograms.lo, histograms.hi);
-            // Edges never go back: what lies before the last right edge was seen by the step before.
+            // Edges only advance, so samples before the previous right edge are not new.
             let new_floats = (floats.hi - floats.lo.max(floats_before)) as u64;
             let new_histograms = sum(histograms.lo.max(histograms_before), histograms.hi);
             let new = if stored { new_floats + new_histograms } else { 0 };
@@ -102,14 +102,14 @@ impl SampleCounts {
     }
 }
 
-/// How many floats a histogram counts for.
+/// The weight of a histogram, in float samples.
 fn floats_of(h: &Histogram) -> u64 {
     let elements =
         h.positive_spans.len() + h.negative_spans.len() + h.positive.len() + h.negative.len() + h.custom_values.len();
     ((HISTOGRAM_BYTES + 8 * elements) / FLOAT_BYTES) as u64
 }
 
-/// Walks the plan from its root: inputs stand before what uses them.
+/// Derives each node's mapping from the root down. Inputs precede their consumers, so this iterates in reverse.
 fn shares(plan: &Plan) -> Vec<Share> {
     let mut shares = vec![Share::Steps; plan.nodes.len()];
     for at in (0..plan.nodes.len()).rev() {

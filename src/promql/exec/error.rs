@@ -1,6 +1,6 @@
-//! Why an evaluation failed.
+//! Evaluation errors.
 //!
-//! *Invariants:* texts of [`Error::Query`] are Prometheus' own, without a position.
+//! *Invariants:* [`Error::Query`] messages match those of Prometheus and carry no position.
 //!
 //! *Not here:* parse errors (`parser`), warnings (`annotations`).
 
@@ -10,10 +10,10 @@ use crate::promql::ParseError;
 /// Why an evaluation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The query cannot be answered for this data (API error type `execution`).
+    /// The query cannot be evaluated on this data (API error type `execution`).
     #[error("{0}")]
     Query(String),
-    /// A duration expression has no value, or not a fitting one, for these times (API error type `bad_data`).
+    /// A duration expression is undefined or out of range for these query times (API error type `bad_data`).
     #[error(transparent)]
     Duration(#[from] ParseError),
     /// More samples than `max_samples` would be in memory at once.
@@ -21,32 +21,27 @@ pub enum Error {
     TooManySamples,
     /// More bytes than the budget would be in memory at once.
     #[error("query needs more than its budget of {limit} bytes of memory")]
-    TooManyBytes {
-        /// The budget.
-        limit: usize,
-    },
-    /// The query, or all queries of the node, would hold too many bytes.
+    TooManyBytes { limit: usize },
+    /// The query's memory limit, or the limit shared by all queries in the process, would be exceeded.
     #[error("{0}")]
     Bytes(#[source] error::Error),
-    /// The client went away.
+    /// The client disconnected.
     #[error("query was canceled in expression evaluation")]
     Cancelled,
     /// The query took too long.
     #[error("query timed out in expression evaluation")]
     TimedOut,
-    /// A thread that worked on the query is gone.
+    /// A thread evaluating the query panicked.
     #[error("query evaluation stopped unexpectedly")]
     Panicked,
-    /// What was computed of parts of the storage does not merge; the query has to be evaluated as a whole.
-    #[error("parts of an aggregation do not merge: {0}")]
+    /// Partial results cannot be merged; the query must be evaluated over all series in one place.
+    #[error("cannot merge partial aggregations: {0}")]
     NotMergeable(&'static str),
-    /// Storage failed.
     #[error("expanding series: {0}")]
     Storage(#[source] error::Error),
 }
 
 impl Error {
-    /// An error of the query itself.
     pub fn query(text: impl Into<String>) -> Self {
         Self::Query(text.into())
     }

@@ -1,10 +1,10 @@
-//! One evaluation: the nodes of a plan, in order.
+//! Evaluates the nodes of a plan in order.
 //!
-//! *Invariants:* a node's value is taken by the node that uses it last and freed with it; its bytes count until that node is
-//! done, unless its columns become those of the node. Streamed nodes have no value of their own: their consumer pulls
-//! their series one by one.
+//! *Invariants:* a node's value is moved to its last consumer and freed there. Its bytes stay charged until that
+//! consumer finishes, unless the consumer reuses the columns. Streamed nodes have no stored value: their consumer pulls
+//! one series at a time.
 //!
-//! *Not here:* what single operations compute (the modules next to this one), what is used twice (`exec::shared`).
+//! *Not here:* the individual operators (the other modules of `exec`), reuse of common subexpressions (`exec::shared`).
 
 use super::EngineOptions;
 use super::binary::Elements;
@@ -34,14 +34,14 @@ use crate::promql::plan::{NodeId, Op, Pick, Plan, RangeInput, RangeVector};
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
 
-/// An evaluation under way.
+/// The state of a running evaluation.
 pub struct Evaluation<'a> {
     pub(super) plan: &'a Plan,
     options: EngineOptions,
     values: Values,
     fetched: Fetched,
     pub(super) budget: Budget,
-    /// Samples and bytes of `slots`.
+    /// Samples and bytes held in `values`.
     kept: (usize, usize),
     cancel: &'a CancelToken,
     helpers: &'a Helpers,
@@ -49,12 +49,12 @@ pub struct Evaluation<'a> {
     said: Said,
     pub(super) removal: NameRemoval,
     pub(super) entangled: bool,
-    /// What others computed of aggregations.
+    /// Partial aggregation results from other cluster nodes.
     pub(super) partials: Partials,
 }
 
 impl<'a> Evaluation<'a> {
-    /// An evaluation over fetched series, one set per request of the plan.
+    /// Creates an evaluation over fetched series, one set per request of the plan.
     pub fn new(
         plan: &'a Plan,
         options: EngineOptions,
@@ -96,13 +96,13 @@ impl<'a> Evaluation<'a> {
         self.take(self.plan.root)
     }
 
-    /// Evaluates one node and keeps its value.
+    /// Evaluates one node and stores its value.
     pub(super) fn step(&mut self, id: NodeId) -> Result<(), Error> {
         self.cancel.check()?;
         let value = self.eval(id)?;
         let (samples, bytes) = value.size();
         self.kept = (self.kept.0 + samples, self.kept.1 + bytes);
-        // What was used and what came up on the way is gone.
+        // The node's consumed inputs and temporaries have been freed.
         self.budget.settle(self.kept.0, self.kept.1)?;
         self.values.keep(id, value);
         Ok(())
@@ -170,7 +170,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// The value of a node. Its bytes count until the node that takes it is done.
+    /// Takes a node's value. Its bytes stay charged until the consumer finishes.
     pub(super) fn take(&mut self, id: NodeId) -> Result<Value, Error> {
         let taken = self.values.take(id);
         let taken = taken.ok_or_else(|| Error::query("BUG: a node was used before it was evaluated"))?;
@@ -179,13 +179,13 @@ impl<'a> Evaluation<'a> {
             self.kept = (self.kept.0 - samples, self.kept.1 - bytes);
             self.budget.release(samples, 0);
         } else {
-            // A copy of its own.
+            // Not the last use, so this value is a copy.
             self.budget.hold(0, bytes)?;
         }
         Ok(taken.value)
     }
 
-    /// As [`Evaluation::take`] for a node that makes its own columns of those it takes.
+    /// Like [`Evaluation::take`], but releases the bytes because the consumer reuses the columns in its own value.
     fn take_over(&mut self, id: NodeId) -> Result<Value, Error> {
         let value = self.take(id)?;
         self.budget.release(0, value.size().1);
@@ -226,13 +226,13 @@ impl<'a> Evaluation<'a> {
         call.eval(&mut self.notes, &mut self.budget)
     }
 
-    /// The pipeline that ends in a node.
+    /// Builds the pipeline that ends at node `id`.
     pub(super) fn pipeline(&mut self, id: NodeId) -> Result<Pipeline, Error> {
         let plan = self.plan;
         let (mut at, mut stages) = (id, Vec::new());
         let (leaf, series) = loop {
             let node = plan.node(at);
-            // A value that is there already: only the node asked for itself may be there as a stage.
+            // A node that is already evaluated becomes the leaf, rather than being run again as a stage.
             if self.values.has(at) {
                 break (Leaf::Ready, self.ready(at)?);
             }
@@ -242,7 +242,7 @@ impl<'a> Evaluation<'a> {
                 continue;
             }
             break match &node.op {
-                // Nothing is known of start timestamps that are not used.
+                // With start timestamps disabled, the result is empty.
                 Op::Select { pick: Pick::StartTimestamp, .. } if !self.options.use_start_timestamps => {
                     (Leaf::Ready, Vec::new())
                 }
@@ -260,7 +260,7 @@ impl<'a> Evaluation<'a> {
         Ok(Pipeline::new((leaf, series), at, stages, rules))
     }
 
-    /// Series that are there: each is handed on as it is.
+    /// Takes the series of an evaluated node as pipeline input, unchanged.
     fn ready(&mut self, id: NodeId) -> Result<Vec<Ranked>, Error> {
         match self.take_over(id)? {
             Value::Vector(v) => Ok(as_they_come(v.series)),
@@ -274,7 +274,7 @@ impl<'a> Evaluation<'a> {
         range: &RangeVector,
         params: &[NodeId],
     ) -> Result<(Leaf, Vec<Ranked>), Error> {
-        // `quantile_over_time` names its first argument, which is the quantile.
+        // Annotations of `quantile_over_time` point at its first argument, the quantile.
         let first = params.first().filter(|_| function == FunctionName::QuantileOverTime);
         let span = first.map_or(range.span, |p| self.plan.span(*p));
         let (steps, count) = (range.windows.grid.len(), params.len());
@@ -333,7 +333,7 @@ impl<'a> Evaluation<'a> {
                     F::HistogramStdvar => Stage::Histogram(variance),
                     name => match math::unary(*name).or_else(|| time::calendar(*name)) {
                         Some(f) => Stage::Math(f),
-                        None => return Err(Error::query(format!("BUG: {name:?} is no function of one sample"))),
+                        None => return Err(Error::query(format!("BUG: {name:?} is not a per-sample function"))),
                     },
                 }
             }
@@ -341,14 +341,14 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// Whether series become equal as their names go.
+    /// Whether name removal may give two series the same labels. Also updates `entangled`.
     pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
         let mixed = pipeline.drops_names() && pipeline.mixes_names();
         self.entangled |= mixed;
         mixed && pipeline.may_collide()
     }
 
-    /// All series of a node that is computed series by series.
+    /// Runs a node's pipeline and collects its series.
     fn collect(&mut self, id: NodeId) -> Result<Vector, Error> {
         let mut pipeline = self.pipeline(id)?;
         if self.removal == NameRemoval::AtOnce && self.may_collide(&pipeline) {
@@ -406,7 +406,7 @@ impl<'a> Evaluation<'a> {
         Ok(Value::Matrix(out))
     }
 
-    /// One step's value on all steps.
+    /// Repeats a single-step value at every step.
     fn repeat(&mut self, input: NodeId, steps: usize) -> Result<Value, Error> {
         Ok(match self.take_over(input)? {
             Value::Scalar(ScalarColumn::Steps(values)) => {

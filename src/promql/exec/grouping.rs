@@ -1,10 +1,12 @@
-//! Aggregations in an evaluation: where their series come from, and parts that somebody else computed.
+//! Evaluates aggregation nodes: feeds them local series and merges remote partial results.
 //!
-//! *Invariants:* what is said and what comes out is the same whoever computed which partitions, or it is an error that says
-//! that parts do not merge: where names of metrics go and could have told series apart, where texts would be said about
-//! two places, and where native histograms are aggregated.
+//! *Invariants:* the result and annotations do not depend on which cluster node computed which partition. Where that
+//! cannot be guaranteed, evaluation fails with `NotMergeable`:
+//! - metric names are dropped that could have distinguished series;
+//! - the same annotation would have two positions;
+//! - native histograms are aggregated.
 //!
-//! *Not here:* cells (`aggregate`), which aggregations may be computed in parts (`plan::fragment`).
+//! *Not here:* the accumulators (`aggregate`), which aggregations can be distributed (`plan::fragment`).
 
 use super::aggregate::{Aggregation, Place, key_labels};
 use super::column::Value;
@@ -18,12 +20,12 @@ use crate::promql::annotations::Annotations;
 use crate::promql::operator::AggregateOp;
 use crate::promql::plan::{Fragment, NodeId, Op};
 
-/// Why parts do not merge.
+/// Reasons why partial results cannot be merged.
 const NAMES: &str = "series of different metrics lose their names";
-const PLACES: &str = "an annotation has two places, or there are too many";
+const PLACES: &str = "an annotation has two positions, or there are too many annotations";
 
 impl Evaluation<'_> {
-    /// The value of an aggregation.
+    /// Evaluates an aggregation node.
     pub(super) fn aggregate(&mut self, id: NodeId) -> Result<Value, Error> {
         let plan = self.plan;
         let node = plan.node(id);
@@ -68,8 +70,8 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Feeds the series of a node to an aggregation. Where it is to be merged with others, and series lose their names,
-    /// all of them must be of the metric that is returned.
+    /// Feeds a node's series to an aggregation. If the aggregation is mergeable and names are dropped, all series must
+    /// have the same metric name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
         let mut pipeline = self.pipeline(input)?;
         let at_once = self.removal == NameRemoval::AtOnce;
@@ -80,7 +82,7 @@ impl Evaluation<'_> {
             }
             metric = pipeline.metric().map(Box::from);
         } else if at_once && self.may_collide(&pipeline) {
-            // What becomes of series that are equal is known only when all of them are there.
+            // Label collisions can only be resolved once all series are collected.
             let all = pipeline.collect_at_once(&mut self.context())?;
             for (rank, series) in (0u32..).zip(&all) {
                 self.budget.check()?;
@@ -88,7 +90,7 @@ impl Evaluation<'_> {
             }
             return Ok(None);
         }
-        // Group labels are all that is left of a series: its name need not be cut out of its labels.
+        // Only the group labels survive, so there is no need to strip the name from each series.
         pipeline.delay_removal();
         if aggregation.is_compensated() {
             pipeline.order_by_labels();
@@ -104,7 +106,7 @@ impl Evaluation<'_> {
         Ok(metric)
     }
 
-    /// An aggregation of the series that are here, with what others computed of theirs.
+    /// Aggregates the local series and merges in the remote partial results.
     fn merge(&mut self, input: NodeId, mut here: Aggregation, others: Vec<Partial>) -> Result<Aggregation, Error> {
         let before = std::mem::take(&mut self.notes);
         let mut metric = self.feed(input, &mut here)?;
@@ -127,18 +129,18 @@ impl Evaluation<'_> {
         if self.notes.is_whole() { Ok(here) } else { Err(Error::NotMergeable(PLACES)) }
     }
 
-    /// What the series that are here make of an aggregation.
+    /// Evaluates a fragment over the local series.
     pub(super) fn partial(&mut self, fragment: &Fragment) -> Result<Partial, Error> {
         let plan = self.plan;
         let Op::Aggregate { op, input, param: None, grouping, without } = &plan.node(fragment.node).op else {
-            return Err(Error::query("BUG: a fragment is no aggregation that merges"));
+            return Err(Error::query("BUG: a fragment is not a mergeable aggregation"));
         };
         for id in (fragment.begin.0..fragment.node.0).map(NodeId) {
             if !plan.node(id).streamed {
                 self.step(id)?;
             }
         }
-        // What was said by scalars they say to whoever asked, too.
+        // Discard annotations of scalar operands: the requesting node evaluates those too.
         self.notes = Annotations::default();
         let read_before = self.budget.samples_read;
         let (steps, keys) = (plan.node(fragment.node).grid.len(), key_labels(grouping, *without));
@@ -151,7 +153,7 @@ impl Evaluation<'_> {
     }
 }
 
-/// The label `count_values` writes.
+/// Validates the label name parameter of `count_values`.
 fn label_name(bytes: &[u8]) -> Result<String, Error> {
     match std::str::from_utf8(bytes) {
         Ok(name) if !name.is_empty() => Ok(name.to_owned()),

@@ -1,25 +1,25 @@
-//! Threads that help queries of a node.
+//! The limit on helper threads, shared by all queries in the process.
 //!
-//! *Invariants:* all queries together never have more helpers than the node allows. A query takes what is free when it
-//! begins to read series, possibly none, and gives it back when they are read; it never waits for a helper.
+//! *Invariants:* the total number of helpers never exceeds the limit. A query borrows free helpers, possibly none, when
+//! it starts reading series, and returns them when it has finished. It never waits for one.
 //!
-//! *Not here:* what helpers do (`exec::parallel`).
+//! *Not here:* the work that helpers do (`exec::parallel`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// From which amount of work on helpers are asked for, and how it is cut.
+/// Thresholds for using helpers, and the sizes of their work units (runs).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cut {
-    /// Series the query's own thread computes before anything else; they show what the others will cost.
+    /// Number of series the query thread computes first, to estimate the cost of the rest.
     pub first: usize,
-    /// Fewest series left for which helpers are worth it.
+    /// Minimum number of remaining series for using helpers.
     pub fewest: usize,
-    /// Fewest samples and steps left, taken together, for which helpers are worth it: about half a millisecond of work.
+    /// Minimum remaining samples plus steps for using helpers: about half a millisecond of work.
     pub least_work: usize,
-    /// Series of a run, at least, if their columns are not too large.
+    /// Minimum series per run, unless their columns are too large.
     pub shortest_run: usize,
-    /// Series of a run, at most: as many as blocks decode at a time.
+    /// Maximum series per run; equals the number that a block decodes at a time.
     pub longest_run: usize,
 }
 
@@ -29,21 +29,20 @@ impl Default for Cut {
     }
 }
 
-/// The helpers of a node.
+/// A pool of permits for helper threads.
 #[derive(Debug, Default)]
 pub struct Helpers {
     free: AtomicUsize,
-    /// How work is cut.
     pub cut: Cut,
 }
 
 impl Helpers {
-    /// `count` helpers for all queries together.
+    /// Allows `count` helpers across all queries.
     pub fn new(count: usize) -> Arc<Self> {
         Self::with_cut(count, Cut::default())
     }
 
-    /// Helpers that are asked for any amount of work: to test with little data.
+    /// Uses helpers for any amount of work, for tests with little data.
     pub fn eager(count: usize) -> Arc<Self> {
         Self::with_cut(count, Cut { first: 0, fewest: 1, least_work: 0, shortest_run: 1, longest_run: 2 })
     }
@@ -52,7 +51,7 @@ impl Helpers {
         Arc::new(Self { free: AtomicUsize::new(count), cut })
     }
 
-    /// Up to `wanted` helpers that are free now.
+    /// Borrows up to `wanted` free helpers without waiting.
     pub fn borrow(&self, wanted: usize) -> Borrowed<'_> {
         let take = |free: usize| Some(free - free.min(wanted));
         let free = match self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
@@ -62,11 +61,10 @@ impl Helpers {
     }
 }
 
-/// Helpers of one query until it gives them back.
+/// Helpers borrowed by one query; returned on drop.
 #[derive(Debug)]
 pub struct Borrowed<'a> {
     from: &'a Helpers,
-    /// How many.
     pub count: usize,
 }
 

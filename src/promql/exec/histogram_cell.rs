@@ -1,7 +1,7 @@
 //! The sum or mean of native histograms on one step of a group.
 //!
-//! *Invariants:* exponential and custom buckets cannot be combined, nor can floats and histograms: such a step has no
-//! result, and says so. Behind floats histograms are not looked at, and the other way round.
+//! *Invariants:* exponential and custom buckets cannot be combined, nor can floats and histograms. Such a step yields a
+//! warning and no result. Histograms that follow floats are not inspected, and vice versa.
 
 use super::histogram_notes as wording;
 use crate::model::Histogram;
@@ -10,7 +10,7 @@ use crate::promql::functions::histogram_range::HintsSeen;
 use crate::promql::histogram::{Accumulator, Compensated, Mean};
 use crate::promql::position::Span;
 
-/// A sum or mean under way.
+/// A running sum or mean.
 pub struct HistogramCell {
     total: Total,
     hints: HintsSeen,
@@ -19,7 +19,7 @@ pub struct HistogramCell {
 enum Total {
     Sum(Accumulator<Compensated>),
     Mean(Mean),
-    /// Exponential and custom buckets met; whether floats were there before.
+    /// Exponential and custom buckets were mixed; `with_floats` is set if floats had been added by then.
     Incompatible {
         with_floats: bool,
     },
@@ -28,7 +28,7 @@ enum Total {
 }
 
 impl HistogramCell {
-    /// Begins a mean, or else a sum, with its first histogram.
+    /// Starts a mean if `mean`, otherwise a sum, from the first histogram.
     pub fn new(mean: bool, h: &Histogram) -> Self {
         let total = if mean { Total::Mean(Mean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
         let mut hints = HintsSeen::default();
@@ -36,12 +36,12 @@ impl HistogramCell {
         Self { total, hints }
     }
 
-    /// What there is where floats came first.
+    /// Creates the cell for a step that already has floats.
     pub fn behind_floats() -> Self {
         Self { total: Total::BehindFloats, hints: HintsSeen::default() }
     }
 
-    /// Takes one more, of a metric; `span` is the place of the aggregated expression, `floats` whether there were any.
+    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `floats` is set if the step has floats.
     pub fn push(&mut self, h: &Histogram, floats: bool, (span, metric): (Span, &str), notes: &mut Annotations) {
         let added = match &mut self.total {
             Total::Sum(sum) => sum.add(h, 1.0),
@@ -59,7 +59,7 @@ impl HistogramCell {
         }
     }
 
-    /// The outcome; `floats` says whether there were any.
+    /// Returns the sum or mean; `floats` is set if the step has floats.
     pub fn finish(self, floats: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
         if floats && !matches!(self.total, Total::Incompatible { with_floats: false }) {
             notes.warning(span, "encountered a mix of histograms and floats for aggregation");

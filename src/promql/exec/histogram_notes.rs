@@ -1,4 +1,4 @@
-//! What several operations have to say about samples, above all native histograms, in Prometheus' words.
+//! Annotation texts shared by several operators, mostly about native histograms. The wording is Prometheus'.
 
 use crate::model::labels::Quoted;
 
@@ -8,13 +8,13 @@ pub fn mixed_schemas(metric: &str) -> String {
     format!("{text} {}", Quoted(metric))
 }
 
-/// Samples contradict each other about when the counter began.
+/// A sample's start timestamp overlaps the previous sample.
 pub fn start_overlap(metric: &str) -> String {
     let text = "sample has start time that overlaps with previous sample timestamp for metric";
     format!("{text} {}", Quoted(metric))
 }
 
-/// Custom bounds were cut down to the common ones; `operation` is `addition`, `subtraction` or `aggregation`.
+/// Custom bounds were reduced to their intersection; `operation` is `addition`, `subtraction` or `aggregation`.
 pub fn reconciled_bounds(operation: &str) -> String {
     format!("mismatched custom buckets were reconciled during {operation}")
 }

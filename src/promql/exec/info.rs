@@ -1,7 +1,7 @@
-//! `info`: labels of info metrics (`target_info`) put onto the series of a vector.
+//! The `info` function: adds labels from info metrics (`target_info`) to the series of a vector.
 //!
-//! *Invariants:* series are paired by `instance` and `job`; of several info series of one metric the one with the newest
-//! sample counts, step by step.
+//! *Invariants:* series are matched on `instance` and `job`. If several info series of one metric match, the one with
+//! the newest sample wins at each step.
 //!
 //! *Not here:* which info series are selected (`plan::build`).
 
@@ -19,13 +19,13 @@ use crate::promql::functions::window::is_absent;
 /// Labels that identify a target.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
 
-/// The info metric used where none is named.
+/// The default info metric.
 const TARGET_INFO: &str = "target_info";
 
-/// What a group of info series takes besides its labels, about.
+/// Approximate size of a group of info series, excluding its labels.
 const GROUP_BYTES: usize = 128;
 
-/// Puts labels of info series onto `base`; the values of `info` are the timestamps (seconds) of their samples.
+/// Adds labels from info series to `base`. The values of `info` are sample timestamps in seconds.
 pub fn info(
     base: Vec<Series>,
     info: &[Series],
@@ -36,7 +36,7 @@ pub fn info(
     let (names, data): (Vec<&Matcher>, Vec<&Matcher>) = matchers.iter().partition(|m| *m.name == *METRIC_NAME);
     let target_info = Matcher::equal(METRIC_NAME, TARGET_INFO);
     let names = if names.is_empty() && data.is_empty() { vec![&target_info] } else { names };
-    // A series that is an info metric itself stays as it is. Only a positive condition can tell.
+    // Info series in `base` pass through unchanged. Only a positive name matcher can identify them.
     let tells = names.iter().any(|m| !m.op.is_negative());
     let is_info = |l: &Labels| tells && names.iter().all(|m| m.matches(l.metric()));
     if info.iter().any(|s| !s.column.histograms.is_empty()) {
@@ -59,8 +59,8 @@ pub fn info(
     Ok(out.series)
 }
 
-/// Of the info series of one metric and target one sample is the newest, at every step with anything to put labels on.
-/// Only info series count whose identifying labels have values that occur there.
+/// Checks that each info metric and target has a unique newest sample at every step where `base` has samples. Ignores
+/// info series whose identifying label values do not occur in `base`.
 fn check_newest(
     base: &[Series],
     is_info: &impl Fn(&Labels) -> bool,
@@ -68,7 +68,7 @@ fn check_newest(
     steps: usize,
     budget: &mut Budget,
 ) -> Result<(), Error> {
-    // The values that occur there, and the steps with anything at all.
+    // Collect the identifying label values in `base`, and the steps where it has samples.
     let mut occurring = IDENTIFYING.map(|_| HashSet::<&str>::new());
     let mut live = vec![false; steps];
     for s in base {
@@ -106,7 +106,7 @@ fn check_newest(
     Ok(())
 }
 
-/// The one of several series with the greatest value (a time, seconds); two with the same are an error.
+/// Returns the series with the latest timestamp (seconds); a tie is an error.
 fn newest<'s>(times: impl Iterator<Item = (&'s Series, f64)>) -> Result<Option<&'s Series>, Error> {
     let mut best: Option<(&Series, f64)> = None;
     for (series, t) in times.filter(|(_, t)| !is_absent(*t)) {
@@ -157,7 +157,7 @@ struct Pairing<'a> {
     info: &'a [Series],
     data: &'a [&'a Matcher],
     keys: KeyLabels,
-    /// By identifying labels: info series by metric name, names in order.
+    /// Indexes into `info`, grouped by identifying labels and then by metric name.
     by_target: HashMap<Labels, Vec<(&'a str, Vec<usize>)>>,
 }
 
@@ -212,7 +212,7 @@ impl<'a> Pairing<'a> {
         Ok(found.and_then(|series| members.iter().copied().find(|i| std::ptr::eq(&self.info[*i], series))))
     }
 
-    /// The base labels with those of the info series; `None` where the series is filtered out.
+    /// Combines the base labels with those of the chosen info series; `None` if the series is filtered out.
     fn combined(&self, base: &Labels, chosen: &[usize]) -> Result<Option<Labels>, Error> {
         if chosen.is_empty() {
             let all_optional = self.data.iter().all(|m| m.matches_empty());

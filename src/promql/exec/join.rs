@@ -1,8 +1,8 @@
 //! Arithmetic and comparisons between two vectors.
 //!
-//! *Invariants:* label sets and signatures are worked out once per query, not per step. Where a signature has one series
-//! on each side, whole columns are combined. Of several errors the one of the earliest step is reported. Every pair of
-//! series is held as soon as it is combined, and checks for cancellation.
+//! *Invariants:* label sets and signatures are computed once per query, not per step. If a signature has one series on
+//! each side, entire columns are combined. If there are several errors, the one at the earliest step is reported. Each
+//! pair of series is charged to the budget as soon as it is combined, and cancellation is checked for each pair.
 //!
 //! *Not here:* set operators (`set`), the operators themselves (`binary`).
 
@@ -20,28 +20,24 @@ use crate::model::Labels;
 use crate::promql::annotations::Annotations;
 use crate::promql::ast::{Cardinality, Matching};
 
-/// Nobody owns a step.
+/// Marks a step at which no series has been seen.
 const NONE: u32 = u32::MAX;
 
 /// A join: the "many" side is the left one except with `group_right`.
 pub struct Join<'a> {
-    /// Operator.
     pub elements: Elements,
-    /// How series are paired.
     pub matching: &'a Matching,
-    /// How names are removed.
     pub removal: NameRemoval,
-    /// Steps of the grid.
     pub steps: usize,
 }
 
-/// Pairs between two looks at the cancellation.
+/// Number of pairs between cancellation checks.
 const CHECK_EVERY: usize = 1024;
 
-/// What is wrong, and on which step.
+/// A matching error and the step at which it occurs.
 type Failure = (usize, Error);
 
-/// A pair that was combined, to find pairs that ended up with the same labels.
+/// A matched pair of series, recorded to detect duplicate matches. `None` stands for the fill value.
 struct Outcome {
     signature: usize,
     many: Option<usize>,
@@ -57,17 +53,17 @@ struct Sides {
     ones: Vec<Vec<u32>>,
     /// By signature: series of the "many" side.
     manys: Vec<Vec<u32>>,
-    /// Steps from this one on do not matter.
+    /// Steps from this index on are ignored.
     until: usize,
 }
 
 impl Sides {
-    /// Whether a series has a sample before the steps that do not matter.
+    /// Whether the series has a sample before step `until`.
     fn begins(&self, series: &Series) -> bool {
         (0..self.until).any(|step| series.column.has(step))
     }
 
-    /// Looks at the steps before `until` only, and at series that have a sample there.
+    /// Restricts the join to the steps before `until` and to series with a sample there.
     fn cut(&mut self, until: usize) {
         self.until = until;
         let (mut ones, mut manys) = (std::mem::take(&mut self.ones), std::mem::take(&mut self.manys));
@@ -78,7 +74,6 @@ impl Sides {
 }
 
 impl Join<'_> {
-    /// Evaluates the join.
     pub fn eval(
         &self,
         lhs: Vec<Series>,
@@ -89,7 +84,7 @@ impl Join<'_> {
         let mut sides = self.sides(lhs, rhs, budget)?;
         let mut failed = self.check_one_side(&sides, budget)?;
         if let Some((step, _)) = failed {
-            // Only an earlier error matters now, and what would be combined may be very much.
+            // Only an earlier error matters now, and the full join could be very large.
             sides.cut(step);
         }
         let (mut out, outcomes) = self.combine_all(&sides, notes, budget)?;
@@ -97,7 +92,7 @@ impl Join<'_> {
             Cardinality::OneToOne => self.check_one_to_one(&sides, budget)?,
             _ => self.check_unique(&sides, &out, &outcomes, budget)?,
         };
-        // Within a step the "one" side is looked at first.
+        // At the same step, an error on the "one" side takes precedence.
         if let Some(later) = unique
             && failed.as_ref().is_none_or(|f| later.0 < f.0)
         {
@@ -107,11 +102,11 @@ impl Join<'_> {
             return Err(error);
         }
         out.retain(|s| !s.column.is_empty());
-        // With one step only, labels that became equal are first noticed when names are removed, or by what comes next.
+        // With a single step, duplicate labels are only detected by delayed name removal or by the next operator.
         if self.steps == 1 && self.removal == NameRemoval::Delayed { Ok(out) } else { merge_steps(out, budget) }
     }
 
-    /// All pairs, and what they were combined of.
+    /// Combines all matching pairs; returns the output series and the pair behind each.
     fn combine_all(
         &self,
         sides: &Sides,
@@ -133,7 +128,7 @@ impl Join<'_> {
             for &o in ones {
                 budget.check()?;
                 let one = &sides.one[o as usize];
-                // Of several that take turns most have nothing to do with this one.
+                // When several series share a signature over time, most do not overlap this one.
                 if ones.len() > 1 && !meet(&many.column, &one.column) {
                     continue;
                 }
@@ -173,7 +168,7 @@ impl Join<'_> {
         let mut index = KeyIndex::default();
         let many_signature = numbers(&keys, &mut index, &many, budget)?;
         let one_signature = numbers(&keys, &mut index, &one, budget)?;
-        // A list of at least four places for each signature on each side.
+        // Each signature has one `Vec` per side, with a capacity of at least four.
         budget.hold(0, 2 * index.count() * (size_of::<Vec<u32>>() + 16) + 8 * (many.len() + one.len()))?;
         let group = |numbers: &[usize]| {
             let mut groups = vec![Vec::new(); index.count()];
@@ -184,7 +179,7 @@ impl Join<'_> {
         Ok(Sides { many, one, many_signature, one_signature, ones, manys, until: self.steps })
     }
 
-    /// The steps on which anything is matched at all: two empty sides never fail.
+    /// The steps at which matching takes place. Without fill values, a step with an empty side cannot fail.
     fn live(&self, sides: &Sides, budget: &Budget) -> Result<Vec<bool>, Error> {
         if self.matching.fill_left.is_some() || self.matching.fill_right.is_some() {
             return Ok(vec![true; self.steps]);
@@ -202,7 +197,7 @@ impl Join<'_> {
         Ok(live)
     }
 
-    /// Two series of a signature on one step of the "one" side are an error.
+    /// Finds the first step at which two series on the "one" side share a signature, which is an error.
     fn check_one_side(&self, sides: &Sides, budget: &Budget) -> Result<Option<Failure>, Error> {
         let mut first: Option<(usize, u32, u32)> = None;
         if sides.ones.iter().all(|ones| ones.len() < 2) {
@@ -288,7 +283,7 @@ impl Join<'_> {
         out
     }
 
-    /// Combines the samples of a series without counterpart with the fill value.
+    /// Combines a series with the fill value at the steps where it has no counterpart.
     fn combine_fill(
         &self,
         column: &Column,
@@ -305,7 +300,7 @@ impl Join<'_> {
                 continue;
             }
             let fill = Sample::Float(fill);
-            // The sample is on the left when it is of the "many" side and that side is the left one, or neither is.
+            // The "many" side is the left operand unless the sides are swapped.
             let (lhs, rhs) = if is_many != self.swapped() { (&sample, &fill) } else { (&fill, &sample) };
             if let Some(found) = self.elements.pair(lhs, rhs, notes) {
                 out.put(step, found);
@@ -338,7 +333,7 @@ impl Join<'_> {
         builder.build()
     }
 
-    /// Many-to-one: outcomes of one signature must differ in labels on every step.
+    /// Many-to-one: output series of one signature must have distinct labels at every step.
     fn check_unique(
         &self,
         sides: &Sides,
@@ -362,7 +357,8 @@ impl Join<'_> {
         Ok(first.map(|step| (step, Error::query(format!("multiple matches for labels: {text}")))))
     }
 
-    /// Whether a pair is combined on a step: both are there, or one is and nothing stands against it but the fill value.
+    /// Whether a pair is combined at `step`: both sides have a sample, or one does and the fill value replaces the
+    /// other.
     fn is_matched(&self, sides: &Sides, outcome: &Outcome, step: usize) -> bool {
         let absent = |series: &[Series], of: &[u32]| !of.iter().any(|i| series[*i as usize].column.has(step));
         let fill = |v: Option<f64>| v.map(Sample::Float);
@@ -391,7 +387,7 @@ fn signature_labels_of(matching: &Matching, labels: &Labels) -> Labels {
     signature_labels(matching).of(labels)
 }
 
-/// A label set with its name as a label among others, as Prometheus prints it in errors.
+/// Formats a label set with `__name__` as an ordinary label, as Prometheus does in errors.
 struct Plain<'a>(&'a Labels);
 
 impl std::fmt::Display for Plain<'_> {

@@ -1,4 +1,4 @@
-//! Label sets of results: dropping of names, groups, join signatures, merging of series that became equal.
+//! Label handling: name removal, group keys, join signatures, and merging of series with equal labels.
 //!
 //! *Invariants:* keys are canonical label sets, so equal keys mean equal labels and no hash can collide.
 //!
@@ -24,7 +24,7 @@ pub fn is_reserved(name: &str) -> bool {
     matches!(name, METRIC_NAME | TYPE_LABEL | UNIT_LABEL)
 }
 
-/// A label set from pairs in order of name.
+/// Builds a label set from pairs sorted by name.
 fn rebuild<'a>(buf: &mut String, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Labels {
     buf.clear();
     for (name, value) in pairs {
@@ -52,21 +52,21 @@ pub fn drop_name(labels: &Labels) -> Labels {
 /// Which labels make up a group or a signature.
 #[derive(Debug, Clone)]
 pub struct KeyLabels {
-    /// Sorted.
+    /// Sorted for binary search.
     names: Vec<Arc<str>>,
-    /// The labels named, rather than all others.
+    /// Whether to keep `names` rather than exclude them.
     only: bool,
 }
 
 impl KeyLabels {
-    /// The labels named (`by`, `on`).
+    /// Keeps only `names` (`by`, `on`).
     pub fn only(names: &[Arc<str>]) -> Self {
         let mut names = names.to_vec();
         names.sort();
         Self { names, only: true }
     }
 
-    /// All labels but the name and those named (`without`, `ignoring`).
+    /// Keeps all labels except `names` and the metric name (`without`, `ignoring`).
     pub fn all_but(names: &[Arc<str>]) -> Self {
         let mut names = names.to_vec();
         names.push(Arc::from(METRIC_NAME));
@@ -78,7 +78,7 @@ impl KeyLabels {
         self.names.binary_search_by(|n| (**n).cmp(name)).is_ok() == self.only
     }
 
-    /// Writes the canonical form of the key of `labels`; `nameless` takes name, type and unit for absent.
+    /// Writes the canonical key of `labels` to `buf`; `nameless` omits name, type and unit.
     pub fn write(&self, buf: &mut String, labels: &Labels, nameless: bool) {
         buf.clear();
         if self.only && self.names.is_empty() {
@@ -99,7 +99,7 @@ impl KeyLabels {
     }
 }
 
-/// What a key takes in an index besides its text: its place in a table that is half full after it has grown.
+/// Index overhead per key, excluding its text. The hash table is half full after growing, hence the factor of two.
 const KEY_BYTES: usize = 2 * size_of::<(Box<str>, u32)>();
 
 /// Numbers keys in order of their first appearance.
@@ -109,7 +109,7 @@ pub struct KeyIndex {
 }
 
 impl KeyIndex {
-    /// The number of a key and whether it is new; a new one is held.
+    /// Returns the key's number and whether it is new. A new key is charged to the budget.
     pub fn number(&mut self, key: &str, budget: &mut Budget) -> Result<(usize, bool), Error> {
         if let Some(n) = self.numbers.get(key) {
             return Ok((*n as usize, false));
@@ -121,18 +121,17 @@ impl KeyIndex {
         Ok((n, true))
     }
 
-    /// The number of a key that is there.
+    /// Looks up a key's number without inserting it.
     pub fn find(&self, key: &str) -> Option<usize> {
         self.numbers.get(key).map(|n| *n as usize)
     }
 
-    /// Number of keys.
     pub fn count(&self) -> usize {
         self.numbers.len()
     }
 }
 
-/// Merges series of equal labels where they have no step in common, and fails where they have.
+/// Merges series with equal labels; fails if two of them have a sample at the same step.
 pub fn merge_equal(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Series>, Error> {
     if series.len() < 2 {
         return Ok(series);
@@ -151,8 +150,8 @@ pub fn merge_equal(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
     Ok(out)
 }
 
-/// As [`merge_equal`] for what was put together step by step: whether the name of a merged series is to go, its first
-/// sample decides.
+/// Like [`merge_equal`], for operators defined step by step. A merged series inherits `dropped` from the input with the
+/// earliest sample.
 pub fn merge_steps(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Series>, Error> {
     let mut index = KeyIndex::default();
     let mut first: Vec<(usize, bool)> = Vec::new();

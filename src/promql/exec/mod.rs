@@ -1,10 +1,25 @@
-//! Evaluation of plans: columns in, columns out.
+//! The query engine: evaluates plans over columns of samples.
 //!
-//! *Invariants:* samples are fetched before evaluation begins; evaluation is plain computation without waiting. Nodes are
-//! evaluated in the order of the plan, so no query is deep enough to exhaust the stack. Names are removed either by
-//! each operation or at the end of the query, the same way everywhere. Answers do not depend on the number of threads.
+//! *Terms:*
+//! - *column*: the samples of one series at all steps;
+//! - *pipeline*: a *leaf* (a selector or range function) and per-sample *stages*, run one series at a time;
+//! - *rank*: the position of a series in label order;
+//! - *cells*: the per-step accumulators of an aggregation group;
+//! - *budget*: the samples and bytes charged to a query;
+//! - *notes*: annotations (warnings and infos).
 //!
-//! *Not here:* parsing, planning, who asks and how long it may take (`query`).
+//! *Flow:*
+//! 1. [`Engine::plan`] builds a plan from a checked AST.
+//! 2. [`Engine::fetch`] runs its storage requests.
+//! 3. [`Engine::evaluate`] computes each plan node and converts the root's value into a [`QueryResult`].
+//!
+//! *Invariants:*
+//! - Samples are fetched before evaluation starts; evaluation does no I/O.
+//! - Nodes are evaluated in plan order, without recursion, so no query can overflow the stack.
+//! - Metric names are removed either by each operator or at the end of the query, consistently throughout.
+//! - Results do not depend on the number of threads.
+//!
+//! *Not here:* parsing, planning, tenants and timeouts (`query`).
 
 pub mod aggregate;
 pub mod binary;
@@ -59,25 +74,24 @@ use helpers::Helpers;
 use partial::{Partial, Partials};
 use result::{QueryResult, QueryStats};
 
-/// Requests that storage works on at a time.
+/// Maximum concurrent storage requests per query.
 const REQUESTS_IN_FLIGHT: usize = 16;
 
 /// How queries are evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EngineOptions {
-    /// How old the newest sample of a series may be to count as present, milliseconds.
+    /// Maximum age of a sample that an instant selector returns, in milliseconds.
     pub lookback: i64,
-    /// Step of subqueries that name none, milliseconds.
+    /// Default subquery step, in milliseconds.
     pub subquery_step: i64,
-    /// What one query may hold.
     pub limits: Limits,
     /// Metric names are removed at the end of the query (`promql-delayed-name-removal`).
     pub delayed_name_removal: bool,
-    /// Start timestamps tell counter resets (`use-start-timestamps`).
+    /// Start timestamps are used to detect counter resets (`use-start-timestamps`).
     pub use_start_timestamps: bool,
-    /// `__type__` tells counters from gauges (`type-and-unit-labels`).
+    /// `__type__` distinguishes counters from gauges (`type-and-unit-labels`).
     pub type_and_unit_labels: bool,
-    /// Samples are counted per step, which takes a second walk over the windows.
+    /// Samples are counted per step, which costs a second pass over the windows.
     pub count_samples: bool,
 }
 
@@ -98,14 +112,13 @@ impl Default for EngineOptions {
 /// When a query is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Times {
-    /// Once, at a time in milliseconds.
+    /// An instant query, at a timestamp in milliseconds.
     Instant(i64),
-    /// On each step.
+    /// A range query.
     Range(StepGrid),
 }
 
 impl Times {
-    /// The steps.
     pub fn grid(self) -> StepGrid {
         match self {
             Self::Instant(t) => StepGrid::instant(t),
@@ -122,26 +135,24 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// An engine.
     pub fn new(options: EngineOptions) -> Self {
         Self { options, helpers: Arc::default() }
     }
 
-    /// How it evaluates.
     pub fn options(&self) -> &EngineOptions {
         &self.options
     }
 
-    /// The same engine with threads that help it, which others may share.
+    /// Sets the pool of helper threads, which may be shared with other engines.
     pub fn with_helpers(self, helpers: Arc<Helpers>) -> Self {
         Self { helpers, ..self }
     }
 
-    /// Plans a checked tree: durations are folded, times resolved.
+    /// Plans a checked AST, folding durations and resolving times.
     pub fn plan(&self, ast: &Ast, times: Times) -> Result<Plan, Error> {
         let ast = folded(ast, &times.grid()).map_err(Error::Duration)?;
         let plan = plan::build(&ast, times.grid(), self.plan_options());
-        // A subquery may ask for more steps than anything could hold; nothing is allocated before this check.
+        // A subquery can have more steps than fit in memory. No column is allocated before this check.
         let Limits { max_samples, max_bytes } = self.options.limits;
         for node in &plan.nodes {
             let steps = node.grid.len();
@@ -156,13 +167,13 @@ impl Engine {
         Ok(plan)
     }
 
-    /// How far behind a step of a range query the newest sample may lie that its value depends on, milliseconds; or why
-    /// steps of the query cannot be told apart.
+    /// Returns how far after a step its newest input sample can lie, in milliseconds. Fails with the reason if the
+    /// steps of the range query cannot be evaluated independently.
     pub fn reach(&self, ast: &Ast, grid: StepGrid) -> Result<i64, Entangled> {
         if self.options.delayed_name_removal {
             return Err(Entangled::Names);
         }
-        // What cannot be folded fails when it is planned.
+        // Planning reports the folding error itself.
         let ast = folded(ast, &grid).map_err(|_| Entangled::Range)?;
         stepwise::reach(&ast, grid.step, self.plan_options())
     }
@@ -175,12 +186,12 @@ impl Engine {
         }
     }
 
-    /// Fetches what a plan needs, one set per request.
+    /// Fetches the plan's series, one set per request.
     pub async fn fetch(&self, source: &dyn Source, plan: &Plan, cancel: &CancelToken) -> Result<Vec<SeriesSet>, Error> {
         self.fetch_some(source, plan, |_| true, cancel).await
     }
 
-    /// As [`Engine::fetch`] for those requests that are wanted, by number; nothing is found by the others.
+    /// Like [`Engine::fetch`], but only runs requests whose index satisfies `wanted`; the others yield empty sets.
     pub async fn fetch_some(
         &self,
         source: &dyn Source,
@@ -196,12 +207,12 @@ impl Engine {
             }
             source.select(request).await.map_err(Error::Storage)
         });
-        // Not all at once: a query may have a hundred thousand.
+        // Limit concurrency: a query can have 100,000 requests.
         futures::stream::iter(selects).buffered(REQUESTS_IN_FLIGHT).try_collect().await
     }
 
-    /// Evaluates a plan over what was fetched for it; what is held meanwhile is taken from `meter` too. Takes as long as
-    /// it takes: call it where that may be.
+    /// Evaluates a plan over its fetched series, also reserving memory from `meter`. This is CPU-bound and can run for
+    /// a long time, so call it on a thread that may block.
     pub fn evaluate(
         &self,
         plan: &Plan,
@@ -213,7 +224,7 @@ impl Engine {
         self.evaluate_with(plan, (fetched, Partials::default()), times, cancel, meter)
     }
 
-    /// As [`Engine::evaluate`], with what others computed of some aggregations from series that were not fetched.
+    /// Like [`Engine::evaluate`], but also merges remote partial results, which cover series that were not fetched.
     pub fn evaluate_with(
         &self,
         plan: &Plan,
@@ -234,8 +245,8 @@ impl Engine {
         Ok(QueryResult { value, annotations, stats })
     }
 
-    /// Evaluates some aggregations of a plan for somebody who has the other series; [`Error::NotMergeable`] where what
-    /// comes out depends on those.
+    /// Evaluates fragments of a plan over the local series, for another cluster node to merge. Fails with
+    /// [`Error::NotMergeable`] if the result would depend on series held elsewhere.
     pub fn partials(
         &self,
         plan: &Plan,
@@ -245,7 +256,7 @@ impl Engine {
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<Vec<Partial>, Error> {
         if fetched.iter().any(|set| !set.warnings.is_empty()) {
-            return Err(Error::NotMergeable("the storage has something to say"));
+            return Err(Error::NotMergeable("storage returned warnings"));
         }
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         let mut partials = fragments.iter().map(|f| evaluation.partial(f)).collect::<Result<Vec<_>, _>>()?;
@@ -255,7 +266,7 @@ impl Engine {
         Ok(partials)
     }
 
-    /// An evaluation over what was fetched, and how many series that are.
+    /// Creates an evaluation; also returns the number of fetched series.
     fn begin<'a>(
         &'a self,
         plan: &'a Plan,

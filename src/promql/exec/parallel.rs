@@ -1,14 +1,16 @@
-//! Series of one pipeline on several threads.
+//! Runs one pipeline on several threads.
 //!
-//! *Invariants:* helpers compute runs of neighbouring series; the query's own thread takes finished runs strictly in the
-//! order of the series, so sums, annotations, figures and errors are those of one thread, bit for bit. At most as many
-//! runs as threads and two more are under way, and what they take is charged to the query. Whoever has nothing to take
-//! computes: nobody waits while there is work that may be begun. A panic of a helper is an error of the query.
+//! *Invariants:*
+//! - Helpers compute *runs* of consecutive series. The query thread consumes finished runs strictly in series order, so
+//!   sums, annotations, statistics and errors are bit-identical to those of a single thread.
+//! - At most `threads + 2` runs are in flight, and their memory is charged to the query.
+//! - No thread waits while a run can be started: the query thread also computes when it has nothing to consume.
+//! - A panic in a helper becomes a query error.
 //!
-//! *Not here:* what is computed (`exec::work`), how many helpers there are (`exec::helpers`).
+//! *Not here:* the per-series computation (`exec::work`), the limit on helpers (`exec::helpers`).
 //!
-//! Partial sums are not merged: floating-point sums depend on their order, and answers must not depend on the number of
-//! cores. A run is what blocks decode at a time where they do, so that two threads seldom want the same pages.
+//! Threads do not keep partial sums: floating-point addition depends on order, and results must not depend on the
+//! number of cores. Runs align with the decode batches of blocks, so two threads rarely need the same pages.
 
 #[cfg(test)]
 mod tests;
@@ -27,22 +29,21 @@ use super::stream::{Context, Ranked, one};
 use super::work::{Read, Worker};
 use crate::promql::annotations::Annotations;
 
-/// Bytes of the columns of a run, at most, if one series does not take more.
+/// Maximum total size of a run's columns.
 const RUN_BYTES: usize = 4 << 20;
 
-/// Runs under way beyond one for each thread.
+/// Runs allowed in flight in addition to one per thread.
 const AHEAD: usize = 2;
 
-/// What helpers are called.
+/// Name of the helper threads.
 pub const THREAD_NAME: &str = "query-helper";
 
-/// Takes a series that was computed, with its rank.
+/// A callback that consumes a computed series and its rank.
 pub type Take<'t> = dyn FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error> + 't;
 
-/// What the series computed so far have shown.
+/// Cost statistics of the series computed so far.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// How many they were.
     pub series: usize,
     work: usize,
     column_bytes: usize,
@@ -50,7 +51,7 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// Adds one.
+    /// Records one computed series.
     pub fn add(&mut self, read: Read, series: &Series) {
         self.series += 1;
         self.work += read.samples + series.column.values.len();
@@ -58,14 +59,14 @@ impl Seen {
         self.read_bytes = self.read_bytes.max(read.bytes);
     }
 
-    /// Helpers for the series that are `left`, with `steps` steps each, if there are any and they are worth it.
+    /// Borrows helpers for the remaining series (`left`); `None` if none is free or the work is too small.
     pub fn share<'h>(&self, steps: usize, left: &[Ranked], context: &Context<'h>) -> Option<Share<'h>> {
         let (cut, series) = (context.helpers.cut, left.len());
         let work = self.work.checked_div(self.series).unwrap_or(0).saturating_mul(series);
         if series < cut.fewest || work < cut.least_work {
             return None;
         }
-        // Each thread has a batch of its own decoded; all of them may take a quarter of what the query may hold.
+        // Each thread holds its own decoded batch. Together they may use a quarter of the query's memory limit.
         let batch = left[0].1.batch();
         let together = left.iter().take(cut.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
         let decoded = self.read_bytes * together.max(1);
@@ -84,21 +85,20 @@ impl Seen {
     }
 }
 
-/// How work is shared.
+/// The borrowed helpers, and how work is divided among them.
 pub struct Share<'h> {
     helpers: Borrowed<'h>,
     lengths: Lengths,
-    /// Bytes each helper has decoded at a time, about.
+    /// Approximate decoded bytes that each helper holds at a time.
     decoded: usize,
 }
 
-/// Series of a run.
+/// Run lengths, in series.
 struct Lengths {
-    /// From here on a run ends with its batch.
+    /// Once this long, a run ends at the next batch boundary.
     shortest: usize,
-    /// At most.
     longest: usize,
-    /// Of series that have no batches.
+    /// Run length for series that are not decoded in batches.
     alone: usize,
 }
 
@@ -120,12 +120,12 @@ pub fn run(
     };
     let (queue, cancel) = (&queue, context.cancel);
     std::thread::scope(|scope| {
-        // However this ends, helpers do not wait for it to go on.
+        // Stop the helpers on every exit path, so that none is left waiting.
         let _stop = StopOnDrop(queue);
         for _ in 0..helpers.count {
             let own = worker.fork();
             let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
-            // A thread that cannot be had is done without.
+            // If spawning fails, continue with fewer threads.
             if thread.spawn_scoped(scope, move || queue.help(own, cancel)).is_err() {
                 break;
             }
@@ -134,34 +134,34 @@ pub fn run(
     })
 }
 
-/// Runs, and where they are.
+/// The work queue shared by the query thread and its helpers.
 struct Queue {
     state: Mutex<State>,
-    /// A run was finished or taken, or all is over.
+    /// Signalled when a run is finished or consumed, and on stop.
     changed: Condvar,
-    /// Nobody takes runs any more.
+    /// Set once the query thread stops consuming runs.
     stopped: AtomicBool,
     lengths: Lengths,
-    /// Runs under way, at most.
+    /// Maximum runs in flight.
     ahead: usize,
 }
 
 struct State {
-    /// Series that are in no run yet.
+    /// Series not yet assigned to a run.
     series: std::vec::IntoIter<Ranked>,
-    /// Runs begun so far.
+    /// Number of runs started.
     begun: usize,
-    /// Runs taken so far.
+    /// Number of runs consumed.
     taken: usize,
-    /// Runs that wait for being taken, by number.
+    /// Finished runs waiting to be consumed, by sequence number.
     done: BTreeMap<usize, Run>,
-    /// Runs that were taken: their columns are used again.
+    /// Consumed runs, kept to reuse their columns.
     spare: Vec<Run>,
-    /// Runs that exist.
+    /// Number of runs allocated.
     made: usize,
 }
 
-/// What the thread that takes does next.
+/// The query thread's next action.
 enum Turn {
     Take(Run),
     Compute(usize, Run),
@@ -196,7 +196,7 @@ impl Queue {
         }
     }
 
-    /// The next run, if it may be begun already.
+    /// Starts the next run, unless no series remain or too many runs are in flight.
     fn begin(&self, state: &mut State) -> Option<(usize, Run)> {
         if state.series.as_slice().is_empty() || state.begun >= state.taken + self.ahead {
             return None;
@@ -239,7 +239,7 @@ impl Queue {
         }
     }
 
-    /// Gives a run back; returns how many there are.
+    /// Returns a consumed run for reuse; yields the number of runs allocated.
     fn taken(&self, run: Run) -> usize {
         let mut state = self.state.lock();
         state.taken += 1;
@@ -265,7 +265,7 @@ impl Queue {
                     self.finish(ahead, run);
                     continue;
                 }
-                // The very next one needs no buffers.
+                // This run is next in order, so consume it directly, without buffering.
                 Turn::Compute(_, mut run) => {
                     run.inputs.drain(..).try_for_each(|next| one(worker, next, &mut out, context, take).map(|_| ()))?;
                     run
@@ -294,21 +294,21 @@ struct StopOnDrop<'a>(&'a Queue);
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.stopped.store(true, Ordering::Relaxed);
-        // Under the lock: nobody is between looking and waiting.
+        // Notify under the lock, so that no helper misses the wake-up between checking and waiting.
         let _state = self.0.state.lock();
         self.0.changed.notify_all();
     }
 }
 
-/// Neighbouring series, before and after they are computed.
+/// A unit of work: consecutive input series and their results.
 #[derive(Default)]
 struct Run {
     inputs: Vec<Ranked>,
     computed: Vec<Computed>,
-    /// How many of `computed` are of this run: the others are kept for their memory.
+    /// Number of valid entries in `computed`; the rest are kept for their allocations.
     used: usize,
     notes: Annotations,
-    /// What ended it early.
+    /// The error that ended the run early.
     error: Option<Error>,
     bytes: usize,
 }
@@ -359,7 +359,7 @@ impl Run {
         self.error.take().map_or(Ok(()), Err)
     }
 
-    /// Makes it ready for other series.
+    /// Prepares the run for reuse.
     fn reset(&mut self) {
         (self.used, self.bytes) = (0, 0);
     }

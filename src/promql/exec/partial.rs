@@ -1,9 +1,9 @@
 #![doc = include_str!("partial.md")]
 //!
-//! *Invariants:* what was written is read bit for bit. Whatever bytes come, reading ends in rows or in an error, and takes no
-//! more memory than the bytes, some for each row and label set, which `admit` is asked for before.
+//! *Invariants:* encoding round-trips bit for bit. Decoding arbitrary bytes yields rows or an error. Its memory is
+//! limited to the input size plus an overhead per row and label set, and is requested from `admit` before allocation.
 //!
-//! *Not here:* computing and merging (`aggregate`, `grouping`), how bytes are sent (`query`).
+//! *Not here:* computing and merging (`aggregate`, `grouping`), transport (`query`).
 
 #[cfg(test)]
 mod tests;
@@ -18,79 +18,75 @@ use crate::promql::operator::AggregateOp;
 use crate::promql::plan::NodeId;
 use crate::promql::position::Span;
 
-/// The version of the encoding, and of everything that decides what a node of a plan computes.
+/// Version of the encoding and of the semantics of plans.
 pub const VERSION: u32 = 1;
 
-/// Bytes after which a piece is handed out.
+/// Size at which an encoded chunk is closed.
 const PIECE_BYTES: usize = 256 << 10;
 
 const ROW: u8 = 1;
 const END: u8 = 2;
 
-/// What others computed of aggregations, by their node of the plan.
+/// Remote partial results, by the aggregation's plan node.
 pub type Partials = HashMap<NodeId, Vec<Partial>>;
 
-/// What somebody made of an aggregation with the series he has.
+/// The result of an aggregation over one cluster node's series.
 #[derive(Debug, Default)]
 pub struct Partial {
-    /// Groups and partitions.
+    /// One row per group and partition.
     pub rows: Vec<Row>,
-    /// What there is besides.
     pub end: End,
 }
 
-/// Cells of one partition's series of a group.
+/// The cells of one group in one partition.
 #[derive(Debug)]
 pub struct Row {
     /// Labels of the group.
     pub labels: Labels,
-    /// The group's first series by labels, of all partitions that were looked at.
+    /// The group's first series in label order, across all of the sender's partitions.
     pub first: Labels,
-    /// A series has lost its name, which is still there.
+    /// A series of the group is marked for delayed name removal.
     pub dropped: bool,
-    /// The partition; 0 where the order of series does not matter.
+    /// Always 0 for order-independent operators.
     pub partition: u32,
-    /// What they come to.
     pub cells: Cells,
 }
 
-/// What is known when all series were seen.
+/// The trailer of a partial result.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct End {
-    /// The metric of all series, where that may matter and there are any.
+    /// The metric name common to all series; `None` if it is irrelevant or there are no series.
     pub metric: Option<Box<str>>,
     /// Samples read from storage.
     pub samples_read: u64,
     /// Series read from storage.
     pub series_read: u64,
-    /// What there was to say.
+    /// Annotations raised while computing the result.
     pub notes: Annotations,
 }
 
 /// The shape of an aggregation's cells.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shape {
-    /// What is computed.
     pub op: AggregateOp,
-    /// Number of steps.
     pub steps: usize,
 }
 
-/// Why bytes are no partial results.
+/// An error decoding partial results.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// They end within something, or it is not what it should be.
-    #[error("bytes {at} before the end are no {what}")]
+    /// The input is truncated or invalid.
+    #[error("expected {what} at {at} bytes before the end")]
     Bytes {
-        /// What was expected.
+        /// The expected element.
         what: &'static str,
-        /// Where.
+        /// Distance from the end of the chunk, in bytes.
         at: usize,
     },
-    /// Nobody asked for that.
-    #[error("aggregation {0} was not asked for, or is complete")]
+    /// A record belongs to an aggregation that was not requested or is already complete.
+    #[error("aggregation {0} was not requested, or is already complete")]
     Unasked(u64),
-    /// Some are missing.
+    /// An aggregation has no end record.
     #[error("aggregation {0} is not complete")]
     Incomplete(usize),
 }
@@ -102,14 +98,14 @@ impl From<Malformed> for Error {
 }
 
 impl Row {
-    /// Bytes held, about; written it has as many.
+    /// Approximate size in bytes, in memory or encoded.
     pub fn bytes(&self, shape: Shape) -> usize {
         let cells = shape.steps * Cells::bytes_per_step(shape.op);
         size_of::<Self>() + self.labels.heap_bytes() + self.first.heap_bytes() + cells
     }
 }
 
-/// The bytes of partial results in pieces, aggregations numbered as they come; `None` where an annotation cannot be written.
+/// Encodes partial results into chunks, numbering the aggregations by index; `None` if an annotation cannot be encoded.
 pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
     let (mut done, mut out) = (Vec::new(), Vec::new());
     for (number, partial) in (0u64..).zip(partials) {
@@ -145,7 +141,7 @@ pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
     Some(done)
 }
 
-/// Reads pieces one after the other.
+/// Decodes a sequence of chunks.
 pub struct Reader {
     shapes: Vec<Shape>,
     partials: Vec<Partial>,
@@ -153,14 +149,14 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Nothing was read yet of what is to come for aggregations of these shapes.
+    /// Creates a reader that expects one aggregation per shape.
     pub fn new(shapes: Vec<Shape>) -> Self {
         let partials = shapes.iter().map(|_| Partial::default()).collect();
         let complete = vec![false; shapes.len()];
         Self { shapes, partials, complete }
     }
 
-    /// Reads a piece; `admit` is asked for the bytes of each thing before it is held.
+    /// Decodes one chunk, calling `admit` with each record's size before allocating it.
     pub fn read(&mut self, mut data: &[u8], admit: &mut dyn FnMut(usize) -> Result<(), Error>) -> Result<(), Error> {
         while let Some((kind, rest)) = data.split_first() {
             data = rest;
@@ -187,7 +183,7 @@ impl Reader {
         Ok(())
     }
 
-    /// All of them, once they are complete.
+    /// Returns the partial results; fails if any is incomplete.
     pub fn finish(self) -> Result<Vec<Partial>, Malformed> {
         match self.complete.iter().position(|complete| !complete) {
             Some(missing) => Err(Malformed::Incomplete(missing)),
@@ -200,7 +196,7 @@ fn malformed(what: &'static str, data: &[u8]) -> Malformed {
     Malformed::Bytes { what, at: data.len() }
 }
 
-/// Bytes of the longer label set of a row.
+/// Length in bytes of the longer of a row's two label sets.
 fn texts_of(data: &mut &[u8]) -> Option<usize> {
     take_number(data)?;
     data.split_off_first()?;
@@ -246,7 +242,7 @@ fn take_number(data: &mut &[u8]) -> Option<u64> {
     for shift in (0..64).step_by(7) {
         let byte = *data.split_off_first()?;
         let bits = u64::from(byte & 0x7f);
-        // The tenth byte has one bit left.
+        // The tenth byte may use only one bit.
         if bits << shift >> shift != bits {
             return None;
         }

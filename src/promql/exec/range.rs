@@ -1,9 +1,9 @@
-//! Functions of range vectors, fused with their windows.
+//! Range vector functions, evaluated directly over sliding windows.
 //!
-//! *Invariants:* one call evaluates all steps of one series; matrices are never made. Windows without histograms run
-//! the float kernels alone.
+//! *Invariants:* one call evaluates all steps of one series, without materialising a matrix. Windows without histograms
+//! use only the float kernels.
 //!
-//! *Not here:* the kernels (`functions`), what happens to names (`exec::stream`).
+//! *Not here:* the kernels (`functions`), name removal (`exec::stream`).
 
 use std::sync::Arc;
 
@@ -23,18 +23,18 @@ use crate::promql::plan::RangeVector;
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// A kernel behind one virtual call per series.
+/// A type-erased kernel, which costs one virtual call per series.
 pub trait FloatFunction: Send {
-    /// All windows of one series, unless it is to stop.
+    /// Evaluates all windows of one series, returning early if `stopped`.
     fn run(&mut self, points: Points<'_>, windows: &Windows, out: &mut [f64], stopped: &dyn Fn() -> bool);
 
-    /// Prepares for single windows of one series.
+    /// Prepares to evaluate the windows of one series individually.
     fn begin(&mut self, points: Points<'_>);
 
-    /// One non-empty window.
+    /// Evaluates one non-empty window.
     fn one(&mut self, points: Points<'_>, edges: Edges, window: window::Window) -> f64;
 
-    /// The same for another thread.
+    /// Clones the kernel for another thread.
     fn fork(&self) -> Box<dyn FloatFunction>;
 }
 
@@ -62,29 +62,27 @@ impl Clone for Box<dyn FloatFunction> {
     }
 }
 
-/// A function of a range vector, ready for any number of series.
+/// A range vector function, reusable across series.
 #[derive(Clone)]
 pub struct RangeFunction {
-    /// Which.
     pub function: FunctionName,
-    /// Its windows.
     pub windows: Windows,
-    /// Place of the first argument in the text.
+    /// Span of the first argument.
     pub span: Span,
     floats: Box<dyn FloatFunction>,
     histograms: HistogramFunction,
-    /// A float function that some steps give an invalid quantile.
+    /// Steps whose quantile argument is invalid, with its value.
     bad_quantiles: Vec<(usize, f64)>,
-    /// Steps on which a factor makes no sense, with the text of the error: one only if there is anything to smooth.
+    /// Steps with an invalid smoothing or trend factor, with the error to return if the window has samples.
     bad_factors: Vec<(usize, String)>,
     extended: bool,
-    /// Of histograms only count and sum are wanted.
+    /// Only the count and sum of histograms are needed.
     pub totals: bool,
     cancel: CancelToken,
 }
 
 impl RangeFunction {
-    /// A function with its scalar arguments, one value per step each.
+    /// Creates the function. Each of `params` is a scalar argument with one value per step.
     pub fn new(
         function: FunctionName,
         range: &RangeVector,
@@ -133,7 +131,7 @@ impl RangeFunction {
                 bad_factors.extend(check_factors("trend", "tf", &trend));
                 Box::new(Smoothing { smoothing, trend })
             }
-            // Also for `absent_over_time`, which asks only whether there is something.
+            // Also covers `absent_over_time`, which only needs presence.
             _ => Box::new(Edge::Present),
         };
         let histograms = HistogramFunction::new(function, range);
@@ -173,7 +171,7 @@ impl RangeFunction {
         } else {
             self.eval_mixed(labels, samples, out, notes);
         }
-        // What ended early is of no use.
+        // After cancellation the column is incomplete.
         self.cancel.check()?;
         let counter = matches!(self.function, FunctionName::Rate | FunctionName::Increase) && !self.extended;
         if counter && starts_overlap(&samples.ts, &samples.starts, &samples.histogram_ts, &self.windows) {
@@ -220,7 +218,7 @@ impl RangeFunction {
     }
 }
 
-/// All samples of the first window as they are: a range vector as an answer.
+/// Returns the samples of the first window, for a query whose result is a range vector.
 pub fn matrix(samples: &RangeSamples, range: &RangeVector) -> super::result::RangeSeries {
     let windows = &range.windows;
     let window = windows.window(0);
@@ -237,7 +235,7 @@ pub fn matrix(samples: &RangeSamples, range: &RangeVector) -> super::result::Ran
     super::result::RangeSeries { labels: Labels::empty(), floats, histograms }
 }
 
-/// Puts samples at both edges of the window, as `anchored` and `smoothed` see them.
+/// Adds samples at both edges of the window, as defined by `anchored` and `smoothed`.
 fn extend(points: &[(i64, f64)], window: window::Window, smoothed: bool) -> Vec<(i64, f64)> {
     use crate::promql::functions::rate::interpolate;
     let Some(mut last) = points.len().checked_sub(1) else { return Vec::new() };

@@ -1,8 +1,8 @@
-//! Functions of windows that hold native histograms, alone or next to floats.
+//! Range vector functions over windows that contain native histograms, possibly mixed with floats.
 //!
-//! *Invariants:* the annotations are Prometheus' own; the same finding in many windows of a series is worded once.
+//! *Invariants:* annotations match those of Prometheus. A finding is reported once per series, not once per window.
 //!
-//! *Not here:* what is computed of histograms (`functions::histogram_range`), of floats (`exec::range`).
+//! *Not here:* the histogram kernels (`functions::histogram_range`), float-only windows (`exec::range`).
 
 use std::sync::Arc;
 
@@ -18,32 +18,31 @@ use crate::promql::plan::RangeVector;
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// The samples inside of a window.
+/// The samples in one window.
 #[derive(Clone, Copy)]
 pub struct Inside<'a> {
-    /// Samples of the series.
+    /// All samples of the series.
     pub samples: &'a RangeSamples,
-    /// Which floats are inside.
+    /// Index range of the window's floats.
     pub floats: Edges,
-    /// Which histograms are inside; at least one.
+    /// Index range of the window's histograms; never empty.
     pub histograms: Edges,
 }
 
-/// A function of windows with histograms.
+/// A range vector function for windows with histograms.
 #[derive(Debug, Clone)]
 pub struct HistogramFunction {
     function: FunctionName,
     rate: Rate,
-    /// `anchored` or `smoothed`.
+    /// Set for `anchored` and `smoothed` selectors.
     extended: Option<Extended>,
     counter: Counter,
     transitions: Transitions,
-    /// What was found in the windows of a series.
+    /// Findings for the current series.
     found: Findings,
 }
 
 impl HistogramFunction {
-    /// A function of a range vector.
     pub fn new(function: FunctionName, range: &RangeVector) -> Self {
         let per = if function == FunctionName::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 };
         let counter = function != FunctionName::Delta;
@@ -90,7 +89,7 @@ impl HistogramFunction {
         if matches!(self.function, FunctionName::Resets | FunctionName::Changes) {
             return self.transitions.count_anchored(before, window.start, window.end).map(Sample::Float);
         }
-        // Floats within the reach of the lookback count, whether or not they could be an edge.
+        // Any float within the lookback makes the window mixed, even if it could not be an edge sample.
         if floats.lo < floats.hi {
             self.found.add(Finding::MixedFloats);
             return None;
@@ -100,12 +99,12 @@ impl HistogramFunction {
         Some(Sample::Histogram(Arc::new(difference)))
     }
 
-    /// `anchored` or `smoothed`.
+    /// Returns `Some` for `anchored` and `smoothed` selectors.
     pub fn extended(&self) -> Option<Extended> {
         self.extended
     }
 
-    /// Evaluates one window; `float` is what the function makes of the floats alone.
+    /// Evaluates one window; `float` is the function's result over the floats alone.
     pub fn eval(&mut self, inside: Inside<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
         use FunctionName as F;
         let Inside { samples, floats, histograms } = inside;
@@ -131,7 +130,7 @@ impl HistogramFunction {
                 let hs = &samples.histograms[histograms.lo..histograms.hi];
                 total(self.function == F::SumOverTime, hs, &mut self.found).map(histogram)
             }
-            // The others are about floats only.
+            // The remaining functions ignore histograms.
             _ => {
                 self.found.add_if(mixed, Finding::IgnoredHistograms);
                 float.map(Sample::Float)
@@ -158,7 +157,7 @@ impl HistogramFunction {
     /// `irate` and `idelta` of the last two samples.
     fn instant(&mut self, inside: Inside<'_>, float: Option<f64>) -> Option<Sample> {
         let Inside { samples, floats, histograms } = inside;
-        // The newest and the second newest of one kind.
+        // Timestamps of the two newest samples of each type.
         let nth = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
         let (f1, f2) = (nth(&samples.ts, floats, 1), nth(&samples.ts, floats, 2));
         let (h1, h2) = (nth(&samples.histogram_ts, histograms, 1), nth(&samples.histogram_ts, histograms, 2));
@@ -174,13 +173,13 @@ impl HistogramFunction {
         None
     }
 
-    /// Says what was found in the windows of a series.
+    /// Adds annotations for the current series' findings.
     pub fn note(&self, metric: &str, span: Span, notes: &mut Annotations) {
         note(self.found, metric, span, notes);
     }
 }
 
-/// Says what was found in a series.
+/// Converts the findings for a series into annotations.
 pub fn note(found: Findings, metric: &str, span: Span, notes: &mut Annotations) {
     use Finding as F;
     if found.is_empty() {

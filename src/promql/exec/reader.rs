@@ -14,14 +14,14 @@ use crate::promql::functions::window::{Points, is_absent};
 use crate::promql::histogram::detect_reset;
 use crate::promql::source::SampleCursor;
 
-/// Reads everything a cursor has into `out`.
+/// Reads all remaining samples of a cursor into `out`.
 pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, piece: &mut Columns) -> Result<(), Error> {
     out.clear();
     cursor.read_into(out, piece).map_err(Error::Storage)
 }
 
-/// Leaves of each histogram count, sum and whether it follows a reset. Where the store does not say so it is found out
-/// here: later nobody sees the buckets.
+/// Reduces each histogram to its count, sum and reset hint. Unknown hints are resolved here, because reset detection
+/// needs the buckets.
 pub fn totals_only(columns: &mut Columns) {
     let mut before: Option<Arc<Histogram>> = None;
     for (_, h) in columns.histograms.iter_mut().filter(|(_, h)| !h.is_stale()) {
@@ -35,30 +35,26 @@ pub fn totals_only(columns: &mut Columns) {
     }
 }
 
-/// Samples for windows: floats and histograms apart, stale markers gone.
+/// Input of range functions: floats and histograms in separate arrays, without stale markers.
 #[derive(Debug, Default)]
 pub struct RangeSamples {
     /// Timestamps of floats.
     pub ts: Vec<i64>,
-    /// Floats.
     pub vs: Vec<f64>,
     /// Start timestamps of floats, or empty.
     pub starts: Vec<i64>,
     /// Timestamps of histograms.
     pub histogram_ts: Vec<i64>,
-    /// Histograms.
     pub histograms: Vec<Arc<Histogram>>,
     /// Start timestamps of histograms, or empty.
     pub histogram_starts: Vec<i64>,
 }
 
 impl RangeSamples {
-    /// The floats.
     pub fn points(&self) -> Points<'_> {
         Points { ts: &self.ts, vs: &self.vs, starts: &self.starts }
     }
 
-    /// The histograms.
     pub fn histogram_points(&self) -> HistogramPoints<'_> {
         HistogramPoints { ts: &self.histogram_ts, hs: &self.histograms, starts: &self.histogram_starts }
     }
@@ -72,10 +68,10 @@ impl RangeSamples {
         self.histogram_starts.clear();
     }
 
-    /// Takes the samples of a stored series; `with_starts` keeps start timestamps. `columns` is left in any state.
+    /// Takes the samples of a stored series, leaving `columns` unspecified; `with_starts` keeps start timestamps.
     pub fn take(&mut self, columns: &mut Columns, with_starts: bool) {
         self.clear();
-        // Whole runs without a branch for each sample: four times as fast.
+        // Scanning a chunk without a branch per sample is four times as fast.
         let has_stale = |run: &[f64]| run.iter().fold(false, |found, v| found | is_stale(*v));
         let plain = columns.histograms.is_empty() && !columns.values.chunks(256).any(has_stale);
         if plain {
@@ -131,7 +127,7 @@ impl RangeSamples {
     }
 }
 
-/// Inner steps may skip samples or see one twice, so what a hint says of the previous sample does not hold any more.
+/// Subquery steps can skip or repeat samples, which invalidates a hint relative to the previous sample.
 fn without_reset_hint(h: Arc<Histogram>) -> Arc<Histogram> {
     if matches!(h.reset_hint, ResetHint::Unknown | ResetHint::Gauge) {
         return h;

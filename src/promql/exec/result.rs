@@ -1,9 +1,9 @@
-//! Answers as callers get them.
+//! Query results as returned to callers.
 //!
-//! *Invariants:* series of a matrix are sorted by labels and have at least one sample; those of an instant vector keep
-//! the order the query asked for, and are sorted by labels where it asked for none.
+//! *Invariants:* matrix series are sorted by labels and have at least one sample. An instant vector is sorted by labels
+//! unless the query specifies an order.
 //!
-//! *Not here:* JSON (`api`), merging of partial answers (`query::merge`).
+//! *Not here:* JSON (`api`), merging of partial results (`exec::grouping`).
 
 use std::sync::Arc;
 
@@ -17,10 +17,9 @@ use crate::model::{Histogram, Labels, StepGrid};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::is_absent;
 
-/// A series of a range vector or of a range query's answer.
+/// A series of a range vector or of a range query's result.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RangeSeries {
-    /// Labels.
     pub labels: Labels,
     /// Timestamps (ms) and values.
     pub floats: Vec<(i64, f64)>,
@@ -29,31 +28,28 @@ pub struct RangeSeries {
 }
 
 impl RangeSeries {
-    /// Number of samples.
     pub fn samples(&self) -> usize {
         self.floats.len() + self.histograms.len()
     }
 
-    /// Bytes held.
+    /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
         let histograms: usize = self.histograms.iter().map(|(_, h)| 16 + h.heap_bytes()).sum();
         size_of::<Self>() + self.labels.heap_bytes() + 16 * self.floats.capacity() + histograms
     }
 }
 
-/// A sample of an instant query's answer.
+/// A sample of an instant query's result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct InstantSample {
-    /// Labels.
     pub labels: Labels,
-    /// Timestamp, milliseconds.
+    /// Timestamp in milliseconds.
     pub t: i64,
-    /// Float or histogram.
     pub sample: Sample,
 }
 
 impl InstantSample {
-    /// Bytes held.
+    /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
         let histogram = if let Sample::Histogram(h) = &self.sample { h.heap_bytes() } else { 0 };
         size_of::<Self>() + self.labels.heap_bytes() + histogram
@@ -69,12 +65,12 @@ pub enum QueryValue {
     String(i64, Box<[u8]>),
     /// An instant vector.
     Vector(Vec<InstantSample>),
-    /// A range vector, or the answer of a range query.
+    /// A range vector, or the result of a range query.
     Matrix(Vec<RangeSeries>),
 }
 
 impl QueryValue {
-    /// Bytes held.
+    /// Memory used, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Scalar(..) => 0,
@@ -85,34 +81,30 @@ impl QueryValue {
     }
 }
 
-/// What a query cost.
+/// Execution statistics of a query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueryStats {
     /// Samples read from storage.
     pub samples_read: u64,
-    /// Most samples held at once.
+    /// Peak number of samples in memory.
     pub peak_samples: u64,
     /// Series read from storage.
     pub series_read: u64,
-    /// Samples per step, where they were asked for.
+    /// Per-step sample counts, if requested.
     pub counts: Option<Box<SampleCounts>>,
-    /// What a step's value is may depend on other steps: equal labels were looked for in the whole range, or the order
-    /// of series decided between equal values.
+    /// A step's value may depend on other steps: duplicate labels were checked across the entire range, or series order
+    /// broke a tie.
     pub entangled: bool,
 }
 
-/// The answer of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueryResult {
-    /// Its value.
     pub value: QueryValue,
-    /// Warnings and infos.
     pub annotations: Annotations,
-    /// What it cost.
     pub stats: QueryStats,
 }
 
-/// The value of a plan's root as callers get it.
+/// Converts the value of a plan's root into a query result.
 pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut Budget) -> Result<QueryValue, Error> {
     match value {
         Value::Text(text) => Ok(QueryValue::String(grid.start, text)),
@@ -143,7 +135,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
             let mut matrix = Vec::with_capacity(series.len());
             for s in series {
                 budget.check()?;
-                // The column goes when its samples are there.
+                // The column is freed only after its samples have been copied.
                 budget.room(16 * s.column.values.len())?;
                 let before = s.bytes();
                 let made = range_series(s, grid);
@@ -157,7 +149,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
     }
 }
 
-/// Merges neighbours that became equal when their names were removed.
+/// Merges adjacent series whose labels became equal through name removal.
 fn merge_matrix(series: Vec<RangeSeries>) -> Result<Vec<RangeSeries>, Error> {
     let mut out: Vec<RangeSeries> = Vec::with_capacity(series.len());
     for s in series {

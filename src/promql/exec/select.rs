@@ -15,7 +15,7 @@ use crate::promql::functions::{histogram_extended, rate};
 use crate::promql::histogram::detect_reset;
 use crate::promql::plan::Pick;
 
-/// Fills `out` with what a selector sees of one series.
+/// Fills `out` with the selector's value at each step for one series.
 pub fn select(samples: &Columns, windows: &Windows, pick: Pick, out: &mut Column, found: &mut Findings) {
     out.reset(windows.grid.len());
     if pick == Pick::Smoothed {
@@ -48,7 +48,7 @@ pub fn select(samples: &Columns, windows: &Windows, pick: Pick, out: &mut Column
     }
 }
 
-/// A value on the line between the neighbours of each step; the last one goes on within the lookback.
+/// Interpolates linearly between the samples around each step. The last sample is carried forward within the lookback.
 fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut Findings) {
     let live = |i: &usize| !is_stale(samples.values[*i]);
     let kept: Vec<usize> = (0..samples.len()).filter(live).collect();
@@ -77,7 +77,7 @@ fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut 
     }
 }
 
-/// As [`smoothed`] for one step of a series with histograms; `reach` are the bounds of the lookback on both sides.
+/// Like [`smoothed`], for one step of a series with histograms; `reach` holds the lookback bounds on both sides.
 fn smoothed_histogram(
     samples: &Columns,
     (left, right): (Option<usize>, Option<usize>),

@@ -1,8 +1,8 @@
 //! Aggregations over all series of a group at once: `topk bottomk limitk limit_ratio quantile count_values`.
 //!
-//! *Invariants:* ties are decided as Prometheus' heap decides them, given the same order of series.
+//! *Invariants:* given the same series order, ties are broken exactly as by Prometheus' heap.
 //!
-//! *Not here:* sums and the like (`aggregate`).
+//! *Not here:* streaming aggregations such as `sum` (`aggregate`).
 
 use std::sync::Arc;
 
@@ -22,28 +22,24 @@ use crate::promql::histogram::text;
 use crate::promql::operator::AggregateOp;
 use crate::promql::position::Span;
 
-/// An aggregation of all series of a vector.
+/// An aggregation that needs its entire input vector.
 pub struct SelectK<'a> {
-    /// Operator.
     pub op: AggregateOp,
-    /// Group labels.
+    /// The labels to group by.
     pub keys: &'a KeyLabels,
     /// `k`, ratio or quantile.
     pub param: &'a ScalarColumn,
-    /// Place of the parameter in the text.
     pub param_span: Span,
-    /// Place of the aggregated expression in the text.
     pub input_span: Span,
-    /// Place of the whole aggregation in the text.
+    /// Span of the entire aggregation.
     pub span: Span,
-    /// Steps of the grid.
     pub steps: usize,
-    /// One step only: the order of the outcome is kept.
+    /// The grid is a single instant, so the output order is preserved.
     pub instant: bool,
 }
 
 impl SelectK<'_> {
-    /// Evaluates it, and says whether it took the order of the series to decide between equal values.
+    /// Evaluates the aggregation. The flag is set if series order broke a tie.
     pub fn eval(
         &self,
         input: Vec<Series>,
@@ -110,7 +106,7 @@ impl SelectK<'_> {
 
     fn quantiles(&self, input: &[Series], notes: &mut Annotations, budget: &mut Budget) -> Result<Vec<Series>, Error> {
         let (groups, labels) = self.groups(input, budget)?;
-        // A column and a list of values for each group, and every sample of a step in one of these.
+        // Charge a column and a value list per group; together the lists hold one step's samples.
         budget.hold(0, labels.len() * (size_of::<Series>() + size_of::<Vec<f64>>() + 8 * self.steps))?;
         budget.hold(0, 2 * size_of::<f64>() * input.len())?;
         let mut values: Vec<Vec<f64>> = vec![Vec::new(); labels.len()];
@@ -144,7 +140,7 @@ impl SelectK<'_> {
         budget: &mut Budget,
     ) -> Result<(Vector, bool), Error> {
         let (groups, labels) = self.groups(&input, budget)?;
-        // Lists of series: what is chosen on a step, in which order, and of which a column is made.
+        // Per-series overhead: a heap entry, an output position, and the input and output entries.
         let lists = size_of::<(f64, usize)>() + size_of::<usize>() + 2 * size_of::<Option<Series>>();
         budget.hold(0, lists * input.len() + size_of::<Chosen>() * labels.len())?;
         let mut chosen: Vec<Chosen> = (0..labels.len()).map(|_| Chosen::default()).collect();
@@ -192,7 +188,7 @@ impl SelectK<'_> {
         Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, tied))
     }
 
-    #[allow(clippy::too_many_arguments, reason = "one sample and everything that decides about it")]
+    #[allow(clippy::too_many_arguments, reason = "selecting a sample depends on all of these")]
     fn offer(
         &self,
         group: &mut Chosen,
@@ -224,11 +220,11 @@ impl SelectK<'_> {
     }
 }
 
-/// The best series of a group so far: a heap with the worst in front.
+/// A group's best series so far, in a heap with the worst at the root.
 #[derive(Default)]
 struct Chosen {
     heap: Vec<(f64, usize)>,
-    /// On some step a series had to go although another one as bad stayed.
+    /// At some step, a series was excluded while another with the same value was kept.
     tied: bool,
 }
 
@@ -298,7 +294,7 @@ fn is_equal(a: f64, b: f64) -> bool {
     a == b || (a.is_nan() && b.is_nan())
 }
 
-/// Where a label set lies between 0 and 1, for `limit_ratio`: the hash of Prometheus' encoding of it.
+/// Maps a label set to [0, 1] for `limit_ratio`, by hashing it in Prometheus' encoding.
 fn ratio_offset(labels: &Labels) -> f64 {
     let mut bytes = Vec::new();
     for part in labels.iter().flat_map(|(n, v)| [n, v]) {
@@ -340,7 +336,7 @@ pub fn count_values(
         let count = &mut series.column.values[step];
         *count = if is_absent(*count) { 1.0 } else { *count + 1.0 };
     };
-    // Bits of a value to the number of its outcome: formatting is slow and values repeat.
+    // Caches the output index by the value's bits, because formatting is slow and values repeat.
     let mut known: HashMap<u64, usize> = HashMap::new();
     for s in input {
         known.clear();

@@ -1,6 +1,6 @@
-//! `and`, `or`, `unless`.
+//! The set operators `and`, `or` and `unless`.
 //!
-//! *Invariants:* whether a series has a counterpart is asked step by step.
+//! *Invariants:* series are matched separately at each step.
 //!
 //! *Not here:* arithmetic and comparisons (`join`).
 
@@ -12,7 +12,7 @@ use crate::promql::ast::Matching;
 use crate::promql::functions::window::ABSENT;
 use crate::promql::operator::BinaryOp;
 
-/// The key labels of a matching.
+/// The labels that form the signature of a vector matching.
 pub fn signature_labels(matching: &Matching) -> KeyLabels {
     if matching.on { KeyLabels::only(&matching.labels) } else { KeyLabels::all_but(&matching.labels) }
 }
@@ -44,7 +44,7 @@ pub fn set_operation(
     }
 }
 
-/// The number of each series' key.
+/// Returns each series' key number in `index`.
 pub fn numbers(
     keys: &KeyLabels,
     index: &mut KeyIndex,

@@ -1,13 +1,13 @@
-//! What is used more than once in an evaluation: values of nodes, fetched series, annotations.
+//! Reuse of node values, fetched series and annotations within one evaluation.
 //!
-//! *Invariants:* a use that is not the last gets a copy, the last one gets the thing itself, so nothing is kept longer than
-//! needed. Annotations of a shared part are said again wherever it stands in the text, in the order in which it would
-//! have been evaluated there.
+//! *Invariants:* the last consumer receives the original and earlier ones a copy, so nothing is kept longer than
+//! needed. The annotations of a shared subexpression are replayed for each occurrence, in the order of unshared
+//! evaluation.
 //!
-//! Counted is what is done: samples of a series that is fetched once and decoded twice are read twice, a part that is
-//! evaluated once reads its samples once. A value counts as held until its last use.
+//! Statistics reflect the work done: a series fetched once but decoded twice counts as read twice, and a subexpression
+//! evaluated once counts once. A value stays charged until its last use.
 //!
-//! *Not here:* which parts are equal (`plan::share`).
+//! *Not here:* finding common subexpressions (`plan::share`).
 
 use std::collections::HashMap;
 
@@ -17,46 +17,44 @@ use crate::promql::plan::{NodeId, Plan};
 use crate::promql::position::Span;
 use crate::promql::source::SelectedSeries;
 
-/// Something that is used a known number of times.
+/// A value and its number of remaining uses.
 struct Kept<T> {
     thing: T,
     uses: u32,
 }
 
-/// Values of nodes until they are used.
+/// Stores node values until they are consumed.
 pub struct Values {
     kept: Vec<Option<Kept<Value>>>,
     /// Uses beyond the first.
     again: HashMap<NodeId, u32>,
 }
 
-/// A value as its user gets it.
+/// A value handed to a consumer.
 pub struct Taken {
-    /// The value.
     pub value: Value,
-    /// It was the last use: nothing of it is kept.
+    /// This was the last use, so the value is no longer stored.
     pub last: bool,
 }
 
 impl Values {
-    /// No values yet.
     pub fn new(plan: &Plan) -> Self {
         let kept = (0..plan.nodes.len()).map(|_| None).collect();
         Self { kept, again: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
     }
 
-    /// Keeps a value for all of its uses.
+    /// Stores a value until its last use.
     pub fn keep(&mut self, id: NodeId, value: Value) {
         let uses = 1 + self.again.get(&id).copied().unwrap_or(0);
         self.kept[id.0 as usize] = Some(Kept { thing: value, uses });
     }
 
-    /// Whether a value is there.
+    /// Whether the node's value is stored.
     pub fn has(&self, id: NodeId) -> bool {
         self.kept[id.0 as usize].is_some()
     }
 
-    /// The value for one of its uses.
+    /// Consumes one use of a value.
     pub fn take(&mut self, id: NodeId) -> Option<Taken> {
         let place = &mut self.kept[id.0 as usize];
         let kept = place.as_mut()?;
@@ -68,11 +66,11 @@ impl Values {
     }
 }
 
-/// Series as they were fetched, by request.
+/// Fetched series, indexed by request.
 pub struct Fetched(Vec<Option<Kept<Vec<SelectedSeries>>>>);
 
 impl Fetched {
-    /// The series of each request of a plan.
+    /// `sets` has one entry per request of the plan.
     pub fn new(plan: &Plan, sets: Vec<Vec<SelectedSeries>>) -> Self {
         let mut uses = vec![0; sets.len()];
         for request in plan.nodes.iter().filter_map(|node| node.op.request()) {
@@ -81,7 +79,7 @@ impl Fetched {
         Self(sets.into_iter().zip(uses).map(|(thing, uses)| Some(Kept { thing, uses })).collect())
     }
 
-    /// The series for one of the nodes that read them.
+    /// Returns a request's series to one of its readers, forking them for all but the last.
     pub fn take(&mut self, request: usize) -> Vec<SelectedSeries> {
         let place = &mut self.0[request];
         match place {
@@ -94,18 +92,18 @@ impl Fetched {
     }
 }
 
-/// Sets apart what shared parts have to say.
+/// Records the annotations of shared subexpressions for replay.
 #[derive(Default)]
 pub struct Said {
-    /// Number of the next part of [`Plan::shared`].
+    /// Index of the next entry of [`Plan::shared`].
     next: usize,
-    /// Parts under way, and what was said before each of them.
+    /// Stack of subexpressions being evaluated, each with the annotations raised before it.
     open: Vec<(NodeId, Annotations)>,
     said: HashMap<NodeId, Annotations>,
 }
 
 impl Said {
-    /// Before a node: parts that begin with it are listened to from now on.
+    /// Call before evaluating node `at`: starts recording for the subexpressions that begin there.
     pub fn begin(&mut self, plan: &Plan, at: NodeId, notes: &mut Annotations) {
         while let Some(shared) = plan.shared.get(self.next).filter(|s| s.begin == at) {
             self.open.push((shared.root, std::mem::take(notes)));
@@ -113,7 +111,7 @@ impl Said {
         }
     }
 
-    /// After a node: what the part that ends with it said is remembered.
+    /// Call after evaluating node `at`: stores the annotations of the subexpression that ends there.
     pub fn end(&mut self, at: NodeId, notes: &mut Annotations) {
         let Some((root, before)) = self.open.pop_if(|(root, _)| *root == at) else { return };
         let said = std::mem::replace(notes, before);
@@ -123,7 +121,7 @@ impl Said {
         }
     }
 
-    /// Says what the part at `from` said about the equal one at `to`.
+    /// Replays the annotations of `root`, shifted from span `from` to span `to`.
     pub fn repeat(&self, root: NodeId, (from, to): (Span, Span), notes: &mut Annotations) {
         if let Some(said) = self.said.get(&root) {
             notes.merge(said.moved(i64::from(to.start) - i64::from(from.start)));
@@ -170,7 +168,7 @@ mod tests {
 
     const TIMES: Times = Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 });
 
-    /// The answer of a query, and how often storage was asked.
+    /// Returns the query's result and the number of storage requests.
     fn ask(query: &str, count_samples: bool) -> (QueryResult, usize) {
         let (ast, source) = (parse(query, ParseOptions::all()).unwrap(), source());
         let engine = Engine::new(EngineOptions { count_samples, ..EngineOptions::default() });
@@ -190,7 +188,7 @@ mod tests {
             assert_eq!(asked, selects, "{query}");
             let one = ask(once, false).0.stats;
             assert_eq!(result.stats.series_read, one.series_read * selects as u64, "{query}");
-            // The window of an offset is a little shorter where data begin.
+            // The offset selector reads slightly fewer samples, because its range starts before the data.
             let reads_done = (result.stats.samples_read as f64 / one.samples_read as f64).round();
             assert_eq!(reads_done, f64::from(reads), "{query}");
         }
@@ -207,7 +205,7 @@ mod tests {
             "sum by (job) (a @ 300) / sum by (job) (a @ 300)",
             "absent(c) + absent(c)",
         ] {
-            // Where samples are counted nothing is shared.
+            // Counting samples disables sharing.
             let (shared, apart) = (ask(query, false).0, ask(query, true).0);
             assert_eq!((&shared.value, &shared.annotations), (&apart.value, &apart.annotations), "{query}");
             let shown = |r: &QueryResult| r.annotations.render(Severity::Info, query, 10);

@@ -1,18 +1,18 @@
-//! Sorting of many series, with a way out.
+//! Cancellable sorting.
 //!
-//! *Invariants:* stable. Between two looks at the cancellation there are at most [`RUN`] elements' worth of comparisons.
+//! *Invariants:* the sort is stable. At most [`RUN`] elements are sorted or merged between cancellation checks.
 //!
-//! *Not here:* the orders (`functions::label`, `functions::quantile`).
+//! *Not here:* the comparators (`functions::label`, `functions::quantile`).
 
 use std::cmp::Ordering;
 
 use super::control::Budget;
 use super::error::Error;
 
-/// Elements sorted in one go.
+/// Number of elements sorted between cancellation checks.
 const RUN: usize = 8192;
 
-/// Sorts `items`; ends early when the query is to stop.
+/// Sorts `items`; fails early if the query is cancelled.
 pub fn sorted<T>(
     mut items: Vec<T>,
     compare: impl Fn(&T, &T) -> Ordering,
@@ -22,7 +22,7 @@ pub fn sorted<T>(
         items.sort_by(compare);
         return Ok(items);
     }
-    // Two lists of places, and the items once more where they end up.
+    // Two index lists, plus a second vector of the items.
     budget.room(items.len() * (2 * size_of::<u32>() + size_of::<Option<T>>()))?;
     let by_place = |a: &u32, b: &u32| compare(&items[*a as usize], &items[*b as usize]);
     let mut places: Vec<u32> = (0..items.len() as u32).collect();
@@ -45,7 +45,7 @@ pub fn sorted<T>(
     Ok(places.into_iter().filter_map(|place| items[place as usize].take()).collect())
 }
 
-/// Appends two sorted runs as one.
+/// Merges two sorted runs and appends them to `out`.
 fn merge(
     mut left: &[u32],
     mut right: &[u32],

@@ -1,6 +1,6 @@
-//! What is done to the samples of one series, one by one.
+//! Pipeline stages: per-sample operations on one series.
 //!
-//! *Invariants:* a stage never adds samples; histograms are dropped by functions of floats.
+//! *Invariants:* a stage never adds samples. Float functions drop histograms.
 //!
 //! *Not here:* the functions themselves (`functions::math`, `functions::time`).
 
@@ -18,7 +18,6 @@ use crate::promql::position::Span;
 
 /// An operation on every sample of a series.
 pub enum Stage {
-    /// `-v`.
     Negate,
     /// A function of one float.
     Math(fn(f64) -> f64),
@@ -28,18 +27,15 @@ pub enum Stage {
     Clamp(ScalarColumn, ScalarColumn),
     /// An operator with a scalar.
     Scalar {
-        /// Operator.
         op: BinaryOp,
-        /// The scalar.
         scalar: ScalarColumn,
         /// The scalar is the left operand.
         left: bool,
-        /// `bool`.
+        /// The `bool` modifier.
         return_bool: bool,
-        /// Place of the operation in the text.
         span: Span,
     },
-    /// `timestamp(v)`: the step itself, seconds.
+    /// `timestamp(v)`: the step's time in seconds.
     StepTime(StepGrid),
     /// `start_timestamp(v)`: computed samples have none.
     Nothing,
@@ -48,7 +44,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// Whether the outcome is no longer the metric it was.
+    /// Whether the stage drops the metric name.
     pub fn drops_name(&self) -> bool {
         match self {
             Self::Scalar { op, return_bool, .. } => *return_bool || binary::changes_meaning(*op),
@@ -56,12 +52,11 @@ impl Stage {
         }
     }
 
-    /// Whether type and unit stay when the name goes.
+    /// Whether the type and unit labels are kept when the name is dropped.
     pub fn keeps_metadata(&self) -> bool {
         matches!(self, Self::Histogram(_))
     }
 
-    /// Applies it.
     pub fn apply(&self, series: &mut Series, notes: &mut Annotations) {
         let column = &mut series.column;
         match self {

@@ -1,9 +1,9 @@
-//! Series by series: a selector, what is done to each of its samples, and whoever takes the outcome.
+//! Pipelines: stream series from a leaf through per-sample stages to a consumer.
 //!
-//! *Invariants:* series of a leaf are taken in the order that storage reads cheapest, each with its rank among the labels,
-//! whatever the number of threads that compute them: sums, errors and figures are the same.
+//! *Invariants:* series are consumed in the order that storage reads most cheaply, each with its rank in label order.
+//! That order, and therefore sums, errors and statistics, does not depend on the number of threads.
 //!
-//! *Not here:* what is computed for one series (`exec::work`), operations that need several (`aggregate`, `join`, `call`).
+//! *Not here:* the per-series computation (`exec::work`), operators over several series (`aggregate`, `join`, `call`).
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -27,25 +27,25 @@ use crate::promql::source::SelectedSeries;
 /// A series and its position when series are ordered by labels.
 pub type Ranked = (u32, Input);
 
-/// Stored series in the order in which they are read.
+/// Ranks stored series and sorts them into read order.
 pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries)> {
     let mut ranked: Vec<(u32, SelectedSeries)> = (0u32..).zip(series).collect();
-    // Stable: of one place in order of labels.
+    // The sort is stable, so series with the same `place` stay in label order.
     ranked.sort_by_key(|(_, s)| s.place);
     ranked
 }
 
-/// Stored series as a pipeline takes them.
+/// Converts stored series into pipeline input, in read order.
 pub fn as_stored(series: Vec<SelectedSeries>) -> Vec<Ranked> {
     in_reading_order(series).into_iter().map(|(rank, series)| (rank, Input::Stored(series))).collect()
 }
 
-/// Series of another node in their order.
+/// Converts the output of another plan node into pipeline input, preserving its order.
 pub fn as_they_come(series: Vec<Series>) -> Vec<Ranked> {
     (0u32..).zip(series.into_iter().map(Input::Made)).collect()
 }
 
-/// Puts series back in order of labels.
+/// Restores label order from the ranks.
 pub fn in_label_order(series: Vec<Series>, ranks: &[u32]) -> Vec<Series> {
     if ranks.is_sorted() {
         return series;
@@ -55,22 +55,18 @@ pub fn in_label_order(series: Vec<Series>, ranks: &[u32]) -> Vec<Series> {
     ranked.into_iter().map(|(_, s)| s).collect()
 }
 
-/// What a running pipeline needs of its query.
+/// The query state that a running pipeline needs.
 pub struct Context<'a> {
-    /// What the query has to say.
     pub notes: &'a mut Annotations,
-    /// What it holds.
     pub budget: &'a mut Budget,
-    /// Whether it goes on.
     pub cancel: &'a CancelToken,
-    /// Who helps.
     pub helpers: &'a Helpers,
-    /// Most bytes of columns in memory at once.
+    /// Maximum bytes of columns in memory at once.
     pub max_bytes: usize,
 }
 
 impl Context<'_> {
-    /// Samples of one series count while it is computed; nothing of it stays.
+    /// Records the samples read for one series and checks them against the limits, leaving nothing charged.
     pub fn count_read(&mut self, read: Read) -> Result<(), Error> {
         self.budget.samples_read += read.samples as u64;
         self.budget.hold(read.samples, read.bytes)?;
@@ -79,16 +75,16 @@ impl Context<'_> {
     }
 }
 
-/// Which partitions series are of.
+/// Maps series to their partitions.
 pub enum Partitions {
-    /// All of the same.
+    /// All series are in this partition.
     Same(u32),
-    /// By rank.
+    /// Partitions indexed by rank.
     Different(Vec<u32>),
 }
 
 impl Partitions {
-    /// That of the series with this rank.
+    /// The partition of the series with this rank.
     #[inline(always)]
     pub fn of(&self, rank: u32) -> u32 {
         match self {
@@ -97,34 +93,33 @@ impl Partitions {
         }
     }
 
-    /// Heap bytes held.
     pub fn heap_bytes(&self) -> usize {
         if let Self::Different(by_rank) = self { size_of_val(&**by_rank) } else { 0 }
     }
 }
 
-/// Series after which a query that computes alone looks for helpers again.
+/// Number of series between attempts to borrow helpers.
 const LOOK_AGAIN: usize = 64;
 
-/// A leaf, its series, and the stages behind it.
+/// A leaf, its input series and the stages that follow it.
 pub struct Pipeline {
     series: std::vec::IntoIter<Ranked>,
     worker: Worker,
 }
 
 impl Pipeline {
-    /// A pipeline over `series`, of which all are stored or none; `stages` from the leaf outwards.
+    /// Creates a pipeline. `series` must be all stored or all computed; `stages` are ordered from the leaf outwards.
     pub fn new((leaf, series): (Leaf, Vec<Ranked>), node: NodeId, stages: Vec<Stage>, rules: Rules) -> Self {
         Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, rules) }
     }
 
-    /// Leaves names in place, marking series that lost theirs.
+    /// Marks series as `dropped` instead of removing their names.
     pub fn delay_removal(&mut self) {
         self.worker.rules.removal = NameRemoval::Delayed;
     }
 
-    /// Puts series of another node in order of labels, keeping their ranks. They come in an order that depends on which
-    /// others there are, and a sum in another order may have another last bit (or overflow the other way).
+    /// Sorts computed series by labels, keeping their ranks. Their original order depends on which other series exist,
+    /// and summing in a different order can change the last bit or the sign of an overflow.
     pub fn order_by_labels(&mut self) {
         let all = self.series.as_slice();
         let stored = matches!(all.first(), Some((_, Input::Stored(_))));
@@ -135,25 +130,25 @@ impl Pipeline {
         }
     }
 
-    /// Whether series can lose their names on the way.
+    /// Whether the leaf or any stage drops metric names.
     pub fn drops_names(&self) -> bool {
         self.worker.stages.iter().any(Stage::drops_name) || self.worker.leaf.drops_names()
     }
 
-    /// Whether series of the leaf may differ in reserved labels: without one metric name for all they may become equal when
-    /// names are gone, here or in another range.
+    /// Whether the input series may differ in reserved labels. If so, name removal may make them collide, in this time
+    /// range or another.
     pub fn mixes_names(&self) -> bool {
         let mut labels = self.series.as_slice().iter().map(|(_, input)| input.labels());
         let Some(first) = labels.next() else { return false };
         has_metadata(first) || labels.any(|l| l.metric() != first.metric() || has_metadata(l))
     }
 
-    /// The metric of its first series.
+    /// The metric name of the first series.
     pub fn metric(&self) -> Option<&str> {
         self.series.as_slice().first().map(|(_, input)| input.labels().metric())
     }
 
-    /// Which partitions its series are of.
+    /// The partitions of the input series.
     pub fn partitions(&self) -> Partitions {
         let series = self.series.as_slice();
         let first = series.first().map_or(0, |(_, input)| input.partition());
@@ -167,8 +162,8 @@ impl Pipeline {
         Partitions::Different(by_rank)
     }
 
-    /// Whether two series of the leaf become equal when their names are gone. Equal hashes count as equal, and so do all
-    /// series with type or unit, of which some functions remove the name alone.
+    /// Whether two input series may collide after name removal. Conservative: equal hashes count as a collision, as
+    /// does any series with a type or unit label, because some functions remove only the name.
     pub fn may_collide(&self) -> bool {
         let mut seen = HashSet::with_capacity_and_hasher(self.series.as_slice().len(), FixedState::default());
         let hash = |labels: &Labels| {
@@ -180,8 +175,8 @@ impl Pipeline {
         labels.any(|l| has_metadata(l) || !seen.insert(hash(l)))
     }
 
-    /// Computes all series, and hands those that have a sample to `take` one by one, with their ranks. What `take` leaves
-    /// of a series is used for the next one.
+    /// Computes all series and passes each non-empty one to `take` with its rank. Buffers that `take` leaves in the
+    /// series are reused.
     pub fn run(
         &mut self,
         context: &mut Context<'_>,
@@ -190,7 +185,7 @@ impl Pipeline {
         let first = context.helpers.cut.first;
         let (mut out, mut seen) = (Series::default(), Seen::default());
         loop {
-            // Samples are counted by one thread. Who found no helpers looks again from time to time.
+            // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
             if context.budget.counts.is_none()
                 && seen.series >= first
                 && (seen.series - first).is_multiple_of(LOOK_AGAIN)
@@ -206,8 +201,8 @@ impl Pipeline {
         }
     }
 
-    /// All series that have a sample, with names removed operation by operation: what becomes equal on the way is merged
-    /// or refused as the operation does it. They are held.
+    /// Collects all non-empty series and charges them to the budget. Names are removed after each operation, and
+    /// colliding series are merged or rejected according to that operation's rules.
     pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
         let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
         let (mut all, mut ranks) = (Vec::new(), Vec::new());
@@ -219,7 +214,7 @@ impl Pipeline {
         })?;
         let mut all = in_label_order(all, &ranks);
         if self.worker.leaf.drops_names() {
-            // A function of range vectors goes series by series: it refuses equal ones even without a step in common.
+            // Range functions reject duplicate labels even if the series have no step in common.
             if self.worker.leaf.is_range_call() && has_equal(&all, context.budget)? {
                 return Err(Error::same_labels());
             }

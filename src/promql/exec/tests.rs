@@ -1,4 +1,4 @@
-//! Whole queries: depth, limits, cancellation, names. What values are right is tested by `tests/promql_conformance.rs`.
+//! End-to-end engine tests: depth, limits, cancellation, name removal. `tests/promql_conformance.rs` checks values.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -36,7 +36,7 @@ fn at(query: &str) -> QueryValue {
     with(EngineOptions::default(), query, Times::Instant(600_000)).unwrap().value
 }
 
-/// Storage that keeps its series the other way round.
+/// A source whose read order is the reverse of label order.
 struct Backwards(MemorySource);
 
 impl Source for Backwards {
@@ -182,7 +182,7 @@ fn start_timestamps_that_are_not_used_are_not_there() {
 #[test]
 fn of_several_mistakes_the_one_of_the_earliest_step_is_reported() {
     let mut source = MemorySource::new();
-    // At 0 two series are matched with one; at 1 min that one side is ambiguous too.
+    // At 0, two series match one. At 1 min, the "one" side is ambiguous too.
     for (metric, t) in [("a{x=\"1\"}", 0), ("a{x=\"2\"}", 0), ("b{x=\"1\"}", 0), ("b{x=\"2\"}", 60_000)] {
         source.append(&parse_metric(metric).unwrap().0, t, 0, &Point::Float(1.0)).unwrap();
     }
@@ -259,7 +259,7 @@ fn floats_within_reach_of_an_anchored_window_mix_with_histograms() {
     assert!(!got.annotations.is_empty());
 }
 
-/// Counts what is held, and cancels a query when it takes bytes for a certain time.
+/// Tracks reserved bytes, and cancels the query on reservation number `cancel_at`.
 #[derive(Default)]
 struct Watch {
     held: AtomicUsize,
@@ -284,7 +284,7 @@ impl Meter for Watch {
     }
 }
 
-/// Operations that make much of 1,000 series.
+/// Queries that allocate heavily when run over 1,000 series.
 const MAKERS: [&str; 16] = [
     "m",
     "-m",
@@ -325,13 +325,13 @@ fn what_operations_make_is_metered_and_given_back_and_ends_when_cancelled() {
         let (whole, watch) = watched(&source, query, 0);
         let bytes = whole.unwrap().value.bytes();
         let (peak, takes) = (watch.peak.load(Relaxed), watch.takes.load(Relaxed));
-        assert!(peak >= bytes, "{query}: an answer of {bytes} bytes, metered are {peak}");
+        assert!(peak >= bytes, "{query}: the result has {bytes} bytes, but only {peak} were metered");
         assert_eq!(watch.held.load(Relaxed), 0, "{query}");
         for at in (1..takes).step_by(1 + takes / 2) {
             let (ended, watch) = watched(&source, query, at);
             let more = watch.takes.load(Relaxed) - at;
-            assert!(matches!(ended, Err(Error::Cancelled)), "{query}: cancelled at {at} of {takes}, went on {more}");
-            assert!(more <= 2, "{query}: took {more} times after it was cancelled");
+            assert!(matches!(ended, Err(Error::Cancelled)), "{query}: cancelled at {at} of {takes}, {more} followed");
+            assert!(more <= 2, "{query}: reserved memory {more} times after it was cancelled");
             assert_eq!(watch.held.load(Relaxed), 0, "{query}");
         }
     }
@@ -389,7 +389,7 @@ fn what_is_there_already_is_aggregated_in_order_of_labels() {
         let Sample::Float(v) = found[0].sample else { panic!("{query}") };
         v
     };
-    // Groups appear in order of `a`, and are called by `b`: the other way round.
+    // Groups are emitted in order of `a` but labelled by `b`, which sorts the opposite way.
     assert_eq!(ask("sum(m)"), f64::INFINITY);
     assert_eq!(ask("sum(sum by (b) (m))"), f64::NEG_INFINITY);
     assert_eq!(ask("sum(label_replace(m, 'a', '', '', ''))"), f64::NEG_INFINITY);

@@ -1,9 +1,8 @@
-//! What is computed for one series: its leaf and the stages behind it.
+//! Computes one series of a pipeline: the leaf, then each stage.
 //!
-//! *Invariants:* the outcome depends on the series (and on scalars) alone, whichever thread computes it and whatever it
-//! computed before.
+//! *Invariants:* the result depends only on the series and on scalar arguments, not on the thread or on earlier series.
 //!
-//! *Not here:* which series come when (`exec::stream`), on how many threads (`exec::parallel`).
+//! *Not here:* series order (`exec::stream`), threading (`exec::parallel`).
 
 use std::sync::Arc;
 
@@ -26,16 +25,15 @@ use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
 
-/// A series before it is computed.
+/// An input series of a pipeline.
 pub enum Input {
-    /// In the storage.
+    /// Selected from storage.
     Stored(SelectedSeries),
-    /// Of another node.
+    /// Computed by another plan node.
     Made(Series),
 }
 
 impl Input {
-    /// Its labels.
     pub fn labels(&self) -> &Labels {
         match self {
             Self::Stored(series) => &series.labels,
@@ -43,7 +41,7 @@ impl Input {
         }
     }
 
-    /// The partition of the storage; 0 for what is computed already.
+    /// The storage partition; 0 for a computed series.
     pub fn partition(&self) -> u32 {
         match self {
             Self::Stored(series) => series.partition,
@@ -51,7 +49,7 @@ impl Input {
         }
     }
 
-    /// Series of one batch are decoded together; 0 where each is on its own.
+    /// The batch that the series is decoded with; 0 if it is decoded individually.
     pub fn batch(&self) -> u32 {
         match self {
             Self::Stored(series) => series.batch,
@@ -60,33 +58,30 @@ impl Input {
     }
 }
 
-/// What makes columns of series.
+/// The start of a pipeline, which turns each input series into a column.
 #[derive(Clone)]
 pub enum Leaf {
     /// An instant vector selector.
     Select {
         /// Steps and lookback.
         windows: Windows,
-        /// What is taken of a sample.
         pick: Pick,
-        /// Place of the selector in the text.
         span: Span,
     },
-    /// A function of stored series.
+    /// A range function over stored series.
     Range(Box<RangeFunction>),
-    /// A function of a subquery.
+    /// A range function over a subquery.
     Subquery {
-        /// Inner steps.
+        /// The subquery's steps.
         grid: StepGrid,
-        /// The function.
         function: Box<RangeFunction>,
     },
-    /// Nothing: they are there already.
+    /// The input is already in columns and passes through.
     Ready,
 }
 
 impl Leaf {
-    /// Whether series lose their names.
+    /// Whether the leaf drops metric names.
     pub fn drops_names(&self) -> bool {
         use FunctionName as F;
         match self {
@@ -98,17 +93,17 @@ impl Leaf {
         }
     }
 
-    /// Whether it is a function of a range vector.
+    /// Whether the leaf is a range function.
     pub fn is_range_call(&self) -> bool {
         matches!(self, Self::Range(_) | Self::Subquery { .. })
     }
 
-    /// Bytes of the samples of a subquery's series, which are there twice until its function is evaluated.
+    /// Size of the copy of a subquery series' samples that is held while the function runs.
     pub fn inner_bytes(&self) -> usize {
         if let Self::Subquery { grid, .. } = self { grid.len() * size_of::<(i64, f64)>() } else { 0 }
     }
 
-    /// Number of steps, where columns are made.
+    /// Length of the columns that the leaf allocates; `None` if it allocates none.
     pub fn steps(&self) -> Option<usize> {
         match self {
             Self::Select { windows, .. } => Some(windows.grid.len()),
@@ -118,7 +113,7 @@ impl Leaf {
     }
 }
 
-/// How names are removed.
+/// When metric names are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameRemoval {
     /// By each operation.
@@ -127,35 +122,31 @@ pub enum NameRemoval {
     Delayed,
 }
 
-/// What of the engine's options concerns single series.
+/// The engine options that affect per-series computation.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// How names are removed.
     pub removal: NameRemoval,
-    /// Start timestamps tell counter resets.
+    /// Start timestamps are used to detect counter resets.
     pub with_starts: bool,
-    /// `__type__` tells counters from gauges.
+    /// `__type__` distinguishes counters from gauges.
     pub type_labels: bool,
 }
 
-/// What was read of a series.
+/// The amount of data read for one series.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Read {
-    /// Samples.
     pub samples: usize,
-    /// Bytes they took when decoded.
+    /// Size after decoding.
     pub bytes: usize,
 }
 
-/// Computes one series after the other, with buffers of its own.
+/// Computes series one at a time, reusing its buffers.
 pub struct Worker {
-    /// What makes columns.
     pub leaf: Leaf,
-    /// The leaf in the plan.
+    /// The leaf's plan node.
     node: NodeId,
-    /// From the leaf outwards.
+    /// Ordered from the leaf outwards.
     pub stages: Arc<[Stage]>,
-    /// How.
     pub rules: Rules,
     columns: Columns,
     piece: Columns,
@@ -164,7 +155,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker; `stages` from the leaf outwards.
+    /// Creates a worker; `stages` are ordered from the leaf outwards.
     pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, rules: Rules) -> Self {
         Self {
             leaf,
@@ -178,7 +169,7 @@ impl Worker {
         }
     }
 
-    /// Another one for the same work.
+    /// Creates a worker for the same pipeline, with its own buffers.
     pub fn fork(&self) -> Self {
         Self {
             leaf: self.leaf.clone(),
@@ -192,7 +183,7 @@ impl Worker {
         }
     }
 
-    /// Computes the column of a series into `out`. What was read is known even if that fails.
+    /// Computes the column of a series into `out`. Reports the amount read even on failure.
     pub fn column(&mut self, input: Input, out: &mut Series, notes: &mut Annotations) -> (Read, Result<(), Error>) {
         let mut read = Read::default();
         let outcome = self.try_column(input, out, notes, &mut read);
@@ -250,7 +241,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Counts what the series computed last, which is not staged yet, has seen.
+    /// Counts the samples used for the most recent series. Call it before applying the stages.
     pub fn count(&self, series: &Series, counts: &mut SampleCounts) {
         match &self.leaf {
             Leaf::Ready => {}
@@ -260,7 +251,7 @@ impl Worker {
         }
     }
 
-    /// Takes a column through all stages; `false` when nothing is left of it.
+    /// Applies all stages; returns `false` if no samples remain.
     pub fn stage(&self, series: &mut Series, notes: &mut Annotations) -> bool {
         if series.column.is_empty() {
             return false;
@@ -269,7 +260,7 @@ impl Worker {
         self.stages.is_empty() || !series.column.is_empty()
     }
 
-    /// Takes a column through one stage.
+    /// Applies one stage, including its name removal.
     pub fn apply(&self, stage: &Stage, series: &mut Series, notes: &mut Annotations) {
         stage.apply(series, notes);
         if stage.drops_name() {
@@ -286,7 +277,7 @@ fn remove_name(series: &mut Series, removal: NameRemoval, keep_metadata: bool) {
     }
 }
 
-/// Hints at metrics that do not look like counters.
+/// Adds an info annotation if `rate` or `increase` is applied to a metric that does not look like a counter.
 fn note_gauges(
     function: &RangeFunction,
     series: &Series,

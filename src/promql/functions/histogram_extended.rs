@@ -1,8 +1,7 @@
-//! `rate`, `increase` and `delta` of native histograms of `anchored` and `smoothed` selectors, and values between two
-//! histograms.
+//! `rate`, `increase`, `delta` and interpolation of native histograms for `anchored` and `smoothed` selectors.
 //!
-//! *Invariants:* the edges are those of floats (`rate::Extended`): samples before and after the window, or points on the
-//! line between them. A point on the line across a reset counts from zero, so that reset is not corrected for again.
+//! *Invariants:* edge values are chosen as for floats (`rate::Extended`): samples around the window, or interpolated
+//! points. Interpolation across a reset starts from zero, so that reset is not corrected for a second time.
 //!
 //! *Not here:* windows without such modifiers (`histogram_range`).
 
@@ -14,7 +13,7 @@ use super::window::Window;
 use crate::model::{Histogram, ResetHint};
 use crate::promql::histogram::{Accumulator, scaled};
 
-/// The histogram at `t` on the line between two; after a reset the line begins at nothing.
+/// Interpolates linearly between two histograms at `t`. If `reset`, the left one is treated as zero.
 pub fn interpolate(
     left: (i64, &Histogram),
     right: (i64, &Histogram),
@@ -39,7 +38,7 @@ pub fn interpolate(
 /// `rate`, `increase` or `delta`.
 #[derive(Debug, Clone, Copy)]
 pub struct Extended {
-    /// Correct for resets.
+    /// Whether to correct for counter resets.
     pub counter: bool,
     /// Seconds to divide by; 0 for none.
     pub per: f64,
@@ -48,8 +47,8 @@ pub struct Extended {
 }
 
 impl Extended {
-    /// Which of the samples from the lookback before a window to that behind it take part: the first and the last.
-    /// `None` where the window has no value.
+    /// Indexes of the first and last sample to use from `ts`, which covers the window and the lookback around it;
+    /// `None` if the window has no value.
     pub fn bounds(self, ts: &[i64], window: Window) -> Option<(usize, usize)> {
         let mut last = ts.len().checked_sub(1)?;
         let first = anchor(ts, window.start);
@@ -59,7 +58,7 @@ impl Extended {
         (ts[last] > window.start && !(self.smoothed && ts[first] > window.end)).then_some((first, last))
     }
 
-    /// The value for the samples `lo..hi`, which reach beyond the window. `counter` has seen the series.
+    /// Evaluates the samples `lo..hi`, which extend beyond the window. `counter` must have scanned the series.
     pub fn eval(
         self,
         counter: &Counter,
@@ -79,7 +78,7 @@ impl Extended {
                 Some(Histogram { reset_hint: ResetHint::Gauge, ..difference.finish() })
             }
             Err(_) => {
-                // Nothing else is worth saying then.
+                // Mixed schemas suppress all other findings.
                 found.add(Finding::MixedSchemas);
                 None
             }

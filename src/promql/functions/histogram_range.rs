@@ -1,9 +1,9 @@
-//! Functions of ranges of native histograms: rates, sums, means, transitions.
+//! Range function kernels for native histograms: rates, sums, means, resets and changes.
 //!
-//! *Invariants:* what lies between two neighbouring samples (a reset, a change) is worked out once per series, not once
-//! per window. A function of a window is one of a slice of samples and the window's bounds, nothing else.
+//! *Invariants:* resets and changes between adjacent samples are detected once per series, not per window. A window's
+//! result depends only on its samples and bounds.
 //!
-//! *Not here:* floats (`rate`, `over_time`), the wording of what is found (`exec::range_histogram`), arithmetic
+//! *Not here:* floats (`rate`, `over_time`), annotation texts (`exec::range_histogram`), arithmetic
 //! (`promql::histogram`).
 
 use std::sync::Arc;
@@ -17,34 +17,33 @@ use crate::promql::histogram::{Accumulator, Compensated, Mean, detect_reset, div
 /// Native histograms of one series: no stale markers, no floats.
 #[derive(Debug, Clone, Copy)]
 pub struct HistogramPoints<'a> {
-    /// Milliseconds, strictly ascending.
+    /// Timestamps in milliseconds, strictly increasing.
     pub ts: &'a [i64],
-    /// Histograms.
     pub hs: &'a [Arc<Histogram>],
-    /// Start timestamps (0 is none), or empty where none is known.
+    /// Start timestamps (0 if unset); empty if the series has none.
     pub starts: &'a [i64],
 }
 
 impl HistogramPoints<'_> {
-    /// Whether the counter began anew at a sample, compared with the one before it.
+    /// Whether the counter reset between samples `i - 1` and `i`.
     pub fn is_reset(&self, i: usize) -> bool {
         let (ts, starts) = (self.ts, self.starts);
         let by_start = !starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]);
         by_start || detect_reset(&self.hs[i], &self.hs[i - 1])
     }
 
-    /// Whether a sample claims to have begun before the previous one was taken.
+    /// Whether the start timestamp of sample `i` overlaps the previous sample.
     fn is_overlap(&self, i: usize) -> bool {
         !self.starts.is_empty() && is_start_overlap(self.starts[i - 1], self.ts[i - 1], self.starts[i])
     }
 }
 
-/// What the author of a query should know about a result.
+/// A condition that is reported as an annotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Finding {
-    /// A counter function of a gauge.
+    /// A counter function was applied to a gauge.
     NotCounter,
-    /// A gauge function of a counter.
+    /// A gauge function was applied to a counter.
     NotGauge,
     /// Exponential and custom buckets: no result.
     MixedSchemas,
@@ -58,9 +57,9 @@ pub enum Finding {
     ReconciledSubtraction,
     /// Custom bounds were reconciled while aggregating.
     ReconciledAggregation,
-    /// Some are known to follow a reset and others known not to.
+    /// The inputs have both `Reset` and `NotReset` hints.
     ConflictingResets,
-    /// Samples contradict each other about when the counter began.
+    /// A sample's start timestamp overlaps the previous sample.
     StartOverlap,
 }
 
@@ -69,35 +68,30 @@ pub enum Finding {
 pub struct Findings(u16);
 
 impl Findings {
-    /// Adds one.
     pub fn add(&mut self, finding: Finding) {
         self.0 |= 1 << finding as u16;
     }
 
-    /// Adds one if something holds.
     pub fn add_if(&mut self, holds: bool, finding: Finding) {
         if holds {
             self.add(finding);
         }
     }
 
-    /// Adds all of another set.
     pub fn merge(&mut self, other: Self) {
         self.0 |= other.0;
     }
 
-    /// Whether one is in the set.
     pub fn has(self, finding: Finding) -> bool {
         self.0 & (1 << finding as u16) != 0
     }
 
-    /// Whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
 }
 
-/// Which reset hints were seen among histograms that are summed up.
+/// The reset hints seen among summed histograms.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HintsSeen {
     reset: bool,
@@ -105,30 +99,29 @@ pub struct HintsSeen {
 }
 
 impl HintsSeen {
-    /// Takes one more.
     pub fn see(&mut self, hint: ResetHint) {
         self.reset |= hint == ResetHint::Reset;
         self.not_reset |= hint == ResetHint::NotReset;
     }
 
-    /// Whether they contradict each other.
+    /// Whether both `Reset` and `NotReset` were seen.
     pub fn conflict(self) -> bool {
         self.reset && self.not_reset
     }
 }
 
-/// Where a counter of histograms begins anew; with what a rate needs to know about the whole series.
+/// The resets of a histogram counter, and other per-series data that rates need.
 #[derive(Debug, Clone, Default)]
 pub struct Counter {
     resets: Vec<u32>,
-    /// Samples that claim to have begun before the previous one was taken.
+    /// Indexes of samples whose start timestamp overlaps the previous sample.
     overlaps: Vec<u32>,
-    /// Some histogram is a gauge or has another schema than the first.
+    /// Some histogram is a gauge or differs in schema from the first.
     varied: bool,
 }
 
 impl Counter {
-    /// Looks through a series.
+    /// Scans a series, replacing the previous state.
     pub fn scan(&mut self, points: HistogramPoints<'_>) {
         self.resets.clear();
         self.overlaps.clear();
@@ -138,13 +131,13 @@ impl Counter {
         self.varied = points.hs.iter().any(|h| h.reset_hint == ResetHint::Gauge || Some(h.schema) != schema);
     }
 
-    /// Samples after `lo` and before `hi` that begin anew.
+    /// Indexes of the resets strictly between `lo` and `hi`.
     pub(super) fn within(&self, lo: usize, hi: usize) -> impl Iterator<Item = usize> {
         within(&self.resets, lo, hi)
     }
 }
 
-/// Those of ascending places that are after `lo` and before `hi`.
+/// The sorted indexes in `at` that lie strictly between `lo` and `hi`.
 fn within(at: &[u32], lo: usize, hi: usize) -> impl Iterator<Item = usize> {
     let from = at.partition_point(|i| *i as usize <= lo);
     at[from..].iter().map(|i| *i as usize).take_while(move |i| *i < hi)
@@ -153,14 +146,14 @@ fn within(at: &[u32], lo: usize, hi: usize) -> impl Iterator<Item = usize> {
 /// `rate`, `increase` and `delta`.
 #[derive(Debug, Clone, Copy)]
 pub struct Rate {
-    /// Correct for resets.
+    /// Whether to correct for counter resets.
     pub counter: bool,
     /// Seconds to divide by; 0 for none.
     pub per: f64,
 }
 
 impl Rate {
-    /// The value for the samples `lo..hi` in a window. `counter` has seen the series.
+    /// Evaluates the window with samples `lo..hi`. `counter` must have scanned the series.
     pub fn eval(
         self,
         counter: &Counter,
@@ -170,7 +163,7 @@ impl Rate {
         found: &mut Findings,
     ) -> Option<Histogram> {
         let (first, n) = (&points.hs[lo], hi - lo);
-        // A counter known to have begun inside the window stood at zero then.
+        // If the counter started inside the window, it was zero at that time.
         let start = if self.counter && !points.starts.is_empty() { points.starts[lo] } else { 0 };
         let from_start = start != 0 && start > window.start && start < points.ts[lo];
         if n < 2 && !from_start {
@@ -189,7 +182,7 @@ impl Rate {
         let mut difference = match outcome {
             Ok(difference) => difference,
             Err(mixed) => {
-                // Of buckets that do not even fit at the edges the rest is said too.
+                // Other findings are reported only if the mismatch is at the edges.
                 if mixed == Mixed::AtEdges {
                     found.merge(own);
                 }
@@ -206,7 +199,7 @@ impl Rate {
         Some(Histogram { reset_hint, ..difference.finish() })
     }
 
-    /// Last minus first sample, with what was lost at resets.
+    /// Last sample minus first, corrected for resets.
     fn difference(
         self,
         counter: &Counter,
@@ -218,7 +211,7 @@ impl Rate {
         let (first, last) = (&points.hs[lo], &points.hs[hi - 1]);
         let gauges = [first, last].map(|h| h.reset_hint == ResetHint::Gauge);
         found.add_if(self.counter && gauges.contains(&true), Finding::NotCounter);
-        // Where the second sample begins anew, it does not matter how the first looks: it counts for nothing.
+        // If the second sample is a reset, the first is treated as zero and its layout is ignored.
         let second = &points.hs[lo + 1];
         let anew = self.counter && counter.within(lo, lo + 2).next().is_some();
         let nothing =
@@ -228,7 +221,7 @@ impl Rate {
         if last.is_custom() != base.is_custom() {
             return Err(Mixed::AtEdges);
         }
-        // Before zero buckets meet, so that these meet at the resolution of the outcome.
+        // Reduce first, so that zero buckets are reconciled at the result's resolution.
         out.reduce_to(base.schema);
         if self.counter && counter.varied {
             for h in &points.hs[lo + 1..hi - 1] {
@@ -251,8 +244,8 @@ impl Rate {
         Ok(out)
     }
 
-    /// What the difference is multiplied with: the share of the window that the series is taken to cover. `counts` are
-    /// those of the first sample and of the difference.
+    /// The extrapolation factor for the difference, from the part of the window that the series is assumed to cover.
+    /// `counts` are the observation counts of the first sample and of the difference.
     fn factor(self, span: Span, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let mut to_start = seconds(span.first_t - window.start);
@@ -279,16 +272,16 @@ impl Rate {
     }
 }
 
-/// Where exponential and custom buckets met.
+/// Where in a window exponential and custom buckets were mixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mixed {
-    /// In the samples that count for most: the rest is said too.
+    /// In the first and last samples; other findings are still reported.
     AtEdges,
-    /// Elsewhere: nothing else is worth saying.
+    /// Elsewhere; other findings are suppressed.
     Inside,
 }
 
-/// Where the samples of a window lie, milliseconds.
+/// A window's first and last sample times in milliseconds, and the number of intervals between them.
 #[derive(Clone, Copy)]
 struct Span {
     first_t: i64,
@@ -304,7 +297,7 @@ pub(super) fn add(to: &mut Accumulator<f64>, h: &Histogram, sign: f64, found: &m
     Ok(())
 }
 
-/// `irate` (`rate`) and `idelta` of the samples `i - 1` and `i`.
+/// `irate` if `rate`, otherwise `idelta`, of samples `i - 1` and `i`.
 pub fn instant(rate: bool, points: HistogramPoints<'_>, i: usize, found: &mut Findings) -> Option<Histogram> {
     let (before, after) = (&points.hs[i - 1], &points.hs[i]);
     let mut own = Findings::default();
@@ -326,7 +319,7 @@ pub fn instant(rate: bool, points: HistogramPoints<'_>, i: usize, found: &mut Fi
     Some(if rate { divided(&out, seconds) } else { out })
 }
 
-/// `sum_over_time` (or else `avg_over_time`).
+/// `sum_over_time` if `sum`, otherwise `avg_over_time`.
 pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<Histogram> {
     let (first, rest) = hs.split_first()?;
     let (mut own, mut hints) = (Findings::default(), HintsSeen::default());
@@ -338,7 +331,7 @@ pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<H
             true
         }
         Err(_) => {
-            // Nothing else is worth saying then.
+            // Mixed schemas suppress all other findings.
             own = Findings::default();
             own.add(Finding::MixedSchemas);
             false
@@ -355,21 +348,21 @@ pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<H
     out
 }
 
-/// `resets` and `changes` of series in which floats and histograms follow each other.
+/// `resets` and `changes` for series that may interleave floats and histograms.
 #[derive(Debug, Clone, Default)]
 pub struct Transitions {
     ts: Vec<i64>,
-    /// Samples that differ from the one before, by their place in `ts`.
+    /// Indexes into `ts` of the samples that are a reset or change.
     at: Vec<u32>,
 }
 
 impl Transitions {
-    /// Looks through a series for `resets`, or else for `changes`.
+    /// Scans a series for resets if `resets`, otherwise for changes.
     pub fn scan(&mut self, resets: bool, floats: Points<'_>, histograms: HistogramPoints<'_>) {
         self.ts.clear();
         self.at.clear();
         let (mut f, mut h) = (0, 0);
-        // The kind of the sample before; none yet.
+        // Whether the previous sample was a float; `None` at the start.
         let mut before = None;
         while f < floats.ts.len() || h < histograms.ts.len() {
             let is_float = match (floats.ts.get(f), histograms.ts.get(h)) {
@@ -392,7 +385,7 @@ impl Transitions {
         }
     }
 
-    /// How many samples in `(start, end]` differ from the one before that is there too.
+    /// Counts transitions between adjacent samples that both lie in `(start, end]`.
     pub fn count(&self, start: i64, end: i64) -> f64 {
         let first = self.ts.partition_point(|t| *t <= start);
         let behind = self.ts.partition_point(|t| *t <= end);
@@ -400,8 +393,8 @@ impl Transitions {
         upto(behind).saturating_sub(upto(first + 1)) as f64
     }
 
-    /// As [`Transitions::count`], and the newest sample in `(before, start]` takes part; `None` without any in
-    /// `(start, end]`.
+    /// Like [`Transitions::count`], but includes the newest sample in `(before, start]`. Returns `None` if there is no
+    /// sample in `(start, end]`.
     pub fn count_anchored(&self, before: i64, start: i64, end: i64) -> Option<f64> {
         let first = self.ts.partition_point(|t| *t <= start);
         let found = self.ts.get(first).is_some_and(|t| *t <= end);

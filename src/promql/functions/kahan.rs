@@ -4,14 +4,14 @@
 //!
 //! *Not here:* sums of histograms.
 
-/// Adds `inc` to the running sum `sum` with compensation `c`; returns both anew.
+/// Adds `inc` to the running `sum` with compensation `c`; returns the new sum and compensation.
 #[inline(always)]
 pub fn add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
     let t = sum + inc;
     if t.is_infinite() {
         return (t, 0.0);
     }
-    // The smaller of the two lost low bits.
+    // Recover the low bits lost from the smaller operand.
     let lost = if sum.abs() >= inc.abs() { (sum - t) + inc } else { (inc - t) + sum };
     (t, c + lost)
 }
@@ -19,7 +19,7 @@ pub fn add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
 /// A compensated running mean that survives sums beyond the range of `f64`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Mean {
-    /// The sum, or once it would overflow the mean.
+    /// The sum, or the mean once the sum would overflow.
     value: f64,
     c: f64,
     count: f64,
@@ -33,7 +33,6 @@ impl Mean {
         Self { value: first, c: 0.0, count: 1.0, incremental: false }
     }
 
-    /// Takes one more value.
     #[inline(always)]
     pub fn push(&mut self, v: f64) {
         self.count += 1.0;
@@ -51,7 +50,7 @@ impl Mean {
         (self.value, self.c) = add(v / self.count, q * self.value, q * self.c);
     }
 
-    /// Takes the mean of values that come after all of these.
+    /// Merges in the mean of later values.
     pub fn merge(&mut self, after: &Self) {
         let count = self.count + after.count;
         if !self.incremental && !after.incremental {
@@ -65,7 +64,7 @@ impl Mean {
         let (other, other_c) = after.as_mean();
         let (own, others) = (self.count / count, after.count / count);
         let (value, c) = add(others * other, own * mean, own * mean_c);
-        // What a sum without bounds has lost is nothing.
+        // An infinite value has no compensation.
         let c = if value.is_infinite() { c } else { c + others * other_c };
         *self = Self { value, c, count, incremental: true };
     }
@@ -74,12 +73,12 @@ impl Mean {
         if self.incremental { (self.value, self.c) } else { (self.value / self.count, self.c / self.count) }
     }
 
-    /// Value, what it lost, and the number of values, which is negative where the value is a mean rather than a sum.
+    /// Returns `[value, compensation, count]`. The count is negative if the value is a mean rather than a sum.
     pub fn to_parts(self) -> [f64; 3] {
         [self.value, self.c, if self.incremental { -self.count } else { self.count }]
     }
 
-    /// What [`Mean::to_parts`] took apart.
+    /// The inverse of [`Mean::to_parts`].
     pub fn from_parts([value, c, count]: [f64; 3]) -> Self {
         Self { value, c, count: count.abs(), incremental: count < 0.0 }
     }

@@ -1,7 +1,7 @@
 //! `label_replace`, `label_join`, and the order of `sort_by_label`.
 //!
-//! *Invariants:* a result label set is canonical; an empty value removes the label. No value is longer than [`MOST_BYTES`]: one
-//! call inside of another can multiply the length by any number.
+//! *Invariants:* output label sets are canonical, and an empty value removes the label. Values are limited to
+//! [`MOST_BYTES`], because each nested call can multiply the length by any factor.
 //!
 //! *Not here:* merging of series that became equal (`exec::labels`).
 
@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 use crate::model::Labels;
 use crate::model::regexp::{Replacer, SyntaxError, Template, check_length};
 
-/// Longest value that is made.
+/// Maximum length of a generated label value.
 pub const MOST_BYTES: usize = 1 << 20;
 
-/// The patterns that were used last. Rules use the same few at every evaluation, and compiling one takes longer than most of them.
+/// LRU cache of compiled regexes. Rules reuse a few patterns, and compiling one takes longer than most evaluations.
 static RECENT: Mutex<VecDeque<(Box<str>, Arc<Replacer>)>> = Mutex::new(VecDeque::new());
 
-/// Most patterns that are kept, and most bytes of each when it is compiled.
+/// Maximum number of cached patterns, and maximum compiled size of each in bytes.
 const KEPT: (usize, usize) = (32, 64 << 10);
 
-/// Compiles a pattern, or finds it among those that were used last.
+/// Returns a compiled pattern, from the cache if possible.
 fn compiled(pattern: &str) -> Result<Arc<Replacer>, SyntaxError> {
     let mut recent = RECENT.lock();
     let known = recent.iter().position(|(known, _)| **known == *pattern);
@@ -54,7 +54,7 @@ pub struct Replace {
 }
 
 impl Replace {
-    /// Compiles it; the error is the text a query fails with.
+    /// Compiles the arguments; on failure, returns the query's error message.
     pub fn new(target: &str, replacement: &str, source: &str, pattern: &str) -> Result<Self, String> {
         check_length(pattern).map_err(|e| format!("{e} in label_replace()"))?;
         let compiled =
@@ -70,12 +70,12 @@ impl Replace {
         })
     }
 
-    /// The label it writes.
+    /// The destination label.
     pub fn target(&self) -> &str {
         &self.target
     }
 
-    /// The new label set, or `None` where the pattern does not match; the error is the text a query fails with.
+    /// Returns the new label set, or `None` if the pattern does not match. `Err` holds the query's error message.
     pub fn apply(&self, labels: &Labels) -> Result<Option<Labels>, String> {
         let value = self.pattern.replace_within(labels.get(&self.source), &self.replacement, MOST_BYTES);
         let value = value.map_err(|bytes| too_long(bytes, "label_replace"))?;
@@ -93,14 +93,14 @@ pub fn join(labels: &Labels, target: &str, separator: &str, sources: &[String]) 
     Ok(labels.to_builder().set(target, &values.join(separator)).build())
 }
 
-/// Orders two label sets by the values of `names`, numbers inside of values by their size; ties by all labels.
+/// Compares label sets by the values of `names` in natural order, breaking ties by all labels.
 pub fn compare_by(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
     let by_value = |name: &String| natural(a.get(name), b.get(name));
     names.iter().map(by_value).find(|order| order.is_ne()).unwrap_or_else(|| a.cmp(b))
 }
 
-/// Orders texts run by run, runs of digits as numbers and others byte by byte; the shorter one first. As
-/// `facette/natsort` where that is an order at all: there `01` and `1` each come before the other, here by their bytes.
+/// Natural order: digit runs compare numerically, other runs bytewise, and a prefix sorts first. Matches
+/// `facette/natsort` except where that is inconsistent: it puts `01` and `1` each before the other; here bytes decide.
 fn natural(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
     while let (Some((x, after_x)), Some((y, after_y))) = (run(left), run(right)) {
@@ -115,11 +115,11 @@ fn natural(a: &str, b: &str) -> Ordering {
         }
         (left, right) = (after_x, after_y);
     }
-    // Either text may go on; two that were told apart by nothing so far are by their bytes.
+    // The string that ends first sorts first; remaining ties are broken bytewise.
     right.is_empty().cmp(&left.is_empty()).then_with(|| a.cmp(b))
 }
 
-/// The first run of digits, or of other bytes, and what follows it.
+/// Splits off the leading run of digits or of non-digits.
 fn run(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let digits = text.first()?.is_ascii_digit();
     Some(text.split_at(text.iter().position(|b| b.is_ascii_digit() != digits).unwrap_or(text.len())))

@@ -1,6 +1,6 @@
 //! Functions of one float, and the arithmetic of binary operators.
 //!
-//! *Invariants:* pure; NaN in, NaN out unless said otherwise.
+//! *Invariants:* all functions are pure, and propagate NaN unless documented otherwise.
 //!
 //! *Not here:* calendars (`functions::time`), histograms (`promql::histogram`).
 
@@ -9,7 +9,7 @@ use std::f64::consts::{LN_2, PI};
 use crate::promql::operator::BinaryOp;
 use crate::promql::signature::FunctionName;
 
-/// The function of one float called `name`, if it is one.
+/// Returns the implementation of `name` if it is a unary float function.
 pub fn unary(name: FunctionName) -> Option<fn(f64) -> f64> {
     use FunctionName as F;
     Some(match name {
@@ -48,9 +48,9 @@ pub fn unary(name: FunctionName) -> Option<fn(f64) -> f64> {
     })
 }
 
-/// From here on Go's `Sinh` and `Cosh` are half of the exponential, and infinite as soon as that is: `cosh(710)`.
+/// Above this, Go's `Sinh` and `Cosh` compute `exp(x) / 2`, so they overflow when `exp` does, as in `cosh(710)`.
 const ONLY_GROWING: f64 = 21.0;
-/// From here on Go's `Asinh` and `Acosh` are the logarithm of the double; Rust's own become infinite with the double.
+/// Above this, Go's `Asinh` and `Acosh` compute `ln(x) + ln(2)`. Rust's versions overflow when `2 * x` does.
 const LARGE: f64 = (1u64 << 28) as f64;
 
 fn sinh(v: f64) -> f64 {
@@ -61,7 +61,7 @@ fn cosh(v: f64) -> f64 {
     if v.abs() > ONLY_GROWING { v.abs().exp() * 0.5 } else { v.cosh() }
 }
 
-/// Rust's own loses all digits for large negative arguments.
+/// `f64::asinh` loses all precision for large negative arguments.
 fn asinh(v: f64) -> f64 {
     let size = v.abs();
     if size > LARGE { size.ln() + LN_2 } else { size.asinh() }.copysign(v)
@@ -78,13 +78,13 @@ pub fn round(v: f64, to: f64) -> f64 {
     (v * inverse + 0.5).floor() / inverse
 }
 
-/// `clamp(v, min, max)` where `min <= max`; NaN stays.
+/// `clamp(v, min, max)` for `min <= max`; propagates NaN.
 #[inline(always)]
 pub fn clamp(v: f64, min: f64, max: f64) -> f64 {
     go_max(min, go_min(max, v))
 }
 
-/// The greater, NaN if one is NaN, +0 over −0.
+/// Go's `math.Max`: NaN propagates unless the other operand is +Inf, and +0 is greater than −0.
 pub fn go_max(a: f64, b: f64) -> f64 {
     if a.is_nan() || b.is_nan() {
         return if a == f64::INFINITY || b == f64::INFINITY { f64::INFINITY } else { f64::NAN };
@@ -92,7 +92,7 @@ pub fn go_max(a: f64, b: f64) -> f64 {
     if a == b && a == 0.0 { if a.is_sign_negative() { b } else { a } } else { a.max(b) }
 }
 
-/// The lesser, NaN if one is NaN, −0 under +0.
+/// Go's `math.Min`: NaN propagates unless the other operand is −Inf, and −0 is less than +0.
 pub fn go_min(a: f64, b: f64) -> f64 {
     if a.is_nan() || b.is_nan() {
         return if a == f64::NEG_INFINITY || b == f64::NEG_INFINITY { f64::NEG_INFINITY } else { f64::NAN };
@@ -100,7 +100,7 @@ pub fn go_min(a: f64, b: f64) -> f64 {
     if a == b && a == 0.0 { if a.is_sign_negative() { a } else { b } } else { a.min(b) }
 }
 
-/// An arithmetic operator on two floats; comparisons answer 1 or 0. Set and trim operators have no meaning here: NaN.
+/// Applies a binary operator to two floats. Comparisons return 1 or 0; set and trim operators return NaN.
 #[inline(always)]
 pub fn arithmetic(op: BinaryOp, a: f64, b: f64) -> f64 {
     match op {
@@ -152,7 +152,7 @@ mod tests {
         assert_eq!(asinh(-1e10), -asinh(1e10));
     }
 
-    /// As Go's `math` (sinh.go, asinh.go, acosh.go).
+    /// Expected values follow Go's `math` (sinh.go, asinh.go, acosh.go).
     #[test]
     fn hyperbolic_functions_end_where_those_of_go_do() {
         assert_eq!(

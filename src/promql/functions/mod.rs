@@ -1,6 +1,6 @@
-//! What functions compute: kernels over slices and single values, without any notion of a query.
+//! Kernels of PromQL functions. They operate on slices and single values, independently of any query.
 //!
-//! *Invariants:* pure. Results over floats are those of Prometheus, operation for operation.
+//! *Invariants:* kernels are pure. Float kernels perform the same operations in the same order as Prometheus.
 //!
 //! *Not here:* names and types (`signature`), evaluation over series (`exec`).
 

@@ -1,7 +1,7 @@
 //! `*_over_time` over floats.
 //!
-//! *Invariants:* sums are compensated and taken in order of time; a NaN loses against any other value in minima and
-//! maxima. Minima, maxima, counts, first and last cost O(1) a step (amortised) whatever the length of the window.
+//! *Invariants:* sums are compensated and computed in time order. Minimum and maximum prefer any other value to NaN.
+//! Minimum, maximum, count, first and last cost amortised O(1) per step, regardless of window length.
 //!
 //! *Not here:* windows with native histograms (`functions::histogram_range`).
 
@@ -74,7 +74,7 @@ impl Kernel for Edge {
 
 /// `min_over_time`, `max_over_time` and the times of their (latest) occurrence.
 ///
-/// A queue keeps the samples that can still become the extreme of some window; its front is that of this one.
+/// A monotonic queue holds the candidates for later windows; its front is the current window's extreme.
 #[derive(Clone)]
 pub struct Extreme {
     max: bool,
@@ -84,12 +84,12 @@ pub struct Extreme {
 }
 
 impl Extreme {
-    /// Maximum (or else minimum); its time (or else its value).
+    /// `max` selects the maximum rather than the minimum; `time` returns its timestamp rather than its value.
     pub fn new(max: bool, time: bool) -> Self {
         Self { max, time, queue: VecDeque::new(), seen: 0 }
     }
 
-    /// Whether `new` makes the earlier `old` irrelevant. Of equal values the first counts, for times the last.
+    /// Whether `new` supersedes the earlier `old`. On a tie the first wins, or the last if returning timestamps.
     #[inline(always)]
     fn beats(&self, new: f64, old: f64) -> bool {
         let strictly = if self.max { new > old } else { new < old };
@@ -119,7 +119,7 @@ impl Kernel for Extreme {
         while self.queue.front().is_some_and(|f| (*f as usize) < lo) {
             self.queue.pop_front();
         }
-        // Nothing but NaN: its last occurrence.
+        // If all samples are NaN, use the last.
         let at = self.queue.front().map_or(hi - 1, |f| *f as usize);
         if self.time { points.ts[at] as f64 / 1000.0 } else { points.vs[at] }
     }
@@ -128,7 +128,7 @@ impl Kernel for Extreme {
 /// `stddev_over_time` and `stdvar_over_time`: Welford's method, compensated.
 #[derive(Clone)]
 pub struct Variance {
-    /// The square root of it.
+    /// Return the standard deviation instead of the variance.
     pub stddev: bool,
 }
 
@@ -149,9 +149,9 @@ impl Kernel for Variance {
 /// `quantile_over_time`.
 #[derive(Clone)]
 pub struct Quantile {
-    /// Which quantile, for each step.
+    /// The quantile argument at each step.
     pub q: Vec<f64>,
-    /// Room for sorting.
+    /// Buffer for sorting.
     pub scratch: Vec<f64>,
 }
 
@@ -163,7 +163,7 @@ impl Kernel for Quantile {
     }
 }
 
-/// `mad_over_time`: the median of the distances to the median.
+/// `mad_over_time`: the median absolute deviation.
 #[derive(Clone, Default)]
 pub struct MedianDeviation {
     scratch: Vec<f64>,

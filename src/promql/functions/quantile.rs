@@ -16,7 +16,7 @@ pub fn nan_first(a: &f64, b: &f64) -> Ordering {
     }
 }
 
-/// The `q`-quantile of values in any order (they get sorted), interpolated between the two nearest.
+/// The `q`-quantile of `values`, interpolated between the two nearest ranks. Sorts `values` in place.
 pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;
@@ -27,7 +27,7 @@ pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
     if q > 1.0 {
         return f64::INFINITY;
     }
-    // Zeros have signs, which must not depend on the order of the values.
+    // Order −0 before +0, so that the result's sign does not depend on input order.
     values.sort_unstable_by(|a, b| nan_first(a, b).then_with(|| a.total_cmp(b)));
     let n = values.len() as f64;
     let rank = q * (n - 1.0);
@@ -42,22 +42,22 @@ pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
 pub struct Bucket {
     /// Upper bound (`le`).
     pub upper: f64,
-    /// Observations up to it.
+    /// Cumulative count of observations.
     pub count: f64,
 }
 
-/// What had to be repaired to make bucket counts ascend.
+/// Corrections made to force bucket counts to be monotonic.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Repair {
     /// Lowest repaired bound.
     pub min: f64,
     /// Highest repaired bound.
     pub max: f64,
-    /// Largest difference.
+    /// Largest correction to a count.
     pub diff: f64,
 }
 
-/// The `q`-quantile of buckets in any order, and what had to be repaired.
+/// The `q`-quantile of unsorted buckets, and any monotonicity corrections.
 pub fn bucket_quantile(q: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Repair>) {
     if q.is_nan() {
         return (f64::NAN, None);
@@ -97,7 +97,7 @@ pub fn bucket_quantile(q: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Repair
     (start + (end - start) * (rank / count), repair)
 }
 
-/// The share of observations between `lower` and `upper`.
+/// The fraction of observations between `lower` and `upper`.
 pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64 {
     if !sort_and_merge(buckets) {
         return f64::NAN;
@@ -121,8 +121,7 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
             if slot.is_none() && from >= edge {
                 *slot = Some(rank);
             } else if slot.is_none() && b.upper > edge {
-                // Nothing is known about where inside an infinite bucket observations lie: the lowest counts as a whole,
-                // the highest not at all.
+                // An infinite bucket cannot be interpolated: the lowest counts in full, the highest not at all.
                 *slot = Some(if from.is_infinite() {
                     b.count
                 } else if b.upper.is_infinite() {
@@ -140,7 +139,7 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
     (upper_rank.unwrap_or(count).min(count) - lower_rank.unwrap_or(count).min(count)) / count
 }
 
-/// Sorts buckets and merges those of one bound; `false` when the highest is not +Inf.
+/// Sorts buckets and merges those with equal bounds; returns `false` if the highest bound is not +Inf.
 fn sort_and_merge(buckets: &mut Vec<Bucket>) -> bool {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(Ordering::Equal));
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
@@ -156,7 +155,7 @@ fn sort_and_merge(buckets: &mut Vec<Bucket>) -> bool {
     true
 }
 
-/// Makes counts ascend: differences in the last bits silently, others reported.
+/// Forces counts to be monotonic. Rounding errors are fixed silently; larger corrections are reported.
 fn repair(buckets: &mut [Bucket]) -> Option<Repair> {
     const TOLERANCE: f64 = 1e-12;
     let mut previous = buckets[0].count;

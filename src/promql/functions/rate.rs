@@ -7,11 +7,11 @@
 
 use super::window::{ABSENT, Kernel, Points, Window, Windows};
 
-/// Whether a start timestamp says that the counter began anew between two samples.
+/// Whether start timestamps indicate a counter reset between two samples.
 ///
-/// A start equal to the previous timestamp is a reset only where the previous sample began before it: it is a delta
-/// series then. Without a previous start, or with one at its own sample, the series is cumulative since a time nobody
-/// knows; a previous start after its own sample says nothing.
+/// A start equal to the previous timestamp is a reset only if the previous start is earlier still, which marks a delta
+/// series. If the previous start is unset or equals its own timestamp, the series is cumulative with an unknown start.
+/// A previous start after its own timestamp is invalid and implies no reset.
 pub fn is_start_reset(previous_start: i64, previous_t: i64, start: i64, t: i64) -> bool {
     if start == 0 || start >= t || start < previous_t {
         return false;
@@ -19,13 +19,13 @@ pub fn is_start_reset(previous_start: i64, previous_t: i64, start: i64, t: i64) 
     start > previous_t || (previous_start != 0 && previous_start < previous_t)
 }
 
-/// Whether a sample claims to have begun before the previous one was taken, without being its continuation.
+/// Whether a sample's start timestamp precedes the previous sample and differs from that sample's start.
 pub fn is_start_overlap(previous_start: i64, previous_t: i64, start: i64) -> bool {
     start != 0 && start < previous_t && start != previous_start
 }
 
-/// Whether samples of one window contradict each other about when the counter began. A window with any of `others` does
-/// not count: those are samples of another kind, next to which there is no rate.
+/// Whether any window contains overlapping start timestamps. Windows that contain any of `others` (timestamps of the
+/// other sample type) are skipped, because a mixed window has no rate.
 pub fn starts_overlap(ts: &[i64], starts: &[i64], others: &[i64], windows: &Windows) -> bool {
     let overlap = |i: &usize| is_start_overlap(starts[i - 1], ts[i - 1], starts[*i]);
     let mut pairs = (1..starts.len()).filter(overlap).peekable();
@@ -35,14 +35,14 @@ pub fn starts_overlap(ts: &[i64], starts: &[i64], others: &[i64], windows: &Wind
     let pairs: Vec<usize> = pairs.collect();
     (0..windows.grid.len()).any(|step| {
         let window = windows.window(step);
-        // Of the pairs that begin inside the window the first ends first.
+        // Only the first pair that starts in the window needs checking, since it also ends first.
         let first = pairs.partition_point(|i| ts[i - 1] <= window.start);
         pairs.get(first).is_some_and(|i| ts[*i] <= window.end)
             && !others.iter().any(|t| *t > window.start && *t <= window.end)
     })
 }
 
-/// Which samples begin a new life of the counter, ascending; with a cursor that follows the windows.
+/// Sorted indexes of counter resets, with a cursor that advances with the windows.
 #[derive(Clone, Default)]
 struct Resets {
     at: Vec<u32>,
@@ -109,12 +109,10 @@ impl Extrapolated {
         Self::new(true, range as f64 / 1000.0)
     }
 
-    /// `increase`.
     pub fn increase() -> Self {
         Self::new(true, 0.0)
     }
 
-    /// `delta`.
     pub fn delta() -> Self {
         Self::new(false, 0.0)
     }
@@ -130,7 +128,7 @@ impl Kernel for Extrapolated {
     #[inline(always)]
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, window: Window) -> f64 {
         let n = hi - lo;
-        // A counter known to have begun inside the window stood at zero then.
+        // If the counter started inside the window, it was zero at that time.
         let start = if self.counter && !points.starts.is_empty() { points.starts[lo] } else { 0 };
         let from_start = start != 0 && start > window.start && start < points.ts[lo];
         if n < 2 && !from_start {
@@ -144,7 +142,7 @@ impl Kernel for Extrapolated {
             }
         }
         if from_start {
-            // From zero: taken off and put back, because that is how Prometheus rounds.
+            // Count from zero. Subtracting `first` and adding it back reproduces Prometheus' rounding.
             result += first;
         }
         let first_t = if from_start { start } else { points.ts[lo] };
@@ -160,20 +158,20 @@ impl Kernel for Extrapolated {
     }
 }
 
-/// How samples lie in a window, milliseconds: with regular scrapes the same from step to step.
+/// Sample timing within a window, in milliseconds. With regular scrapes it is the same at every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Shape {
     to_start: i64,
     /// From the first sample to the last.
     between: i64,
-    /// As `between`, but from the start of the counter where that is known to lie in the window.
+    /// Like `between`, but measured from the counter's start timestamp if that lies in the window.
     covered: i64,
     to_end: i64,
     gaps: usize,
 }
 
-/// What the difference between last and first sample is multiplied with: the share of the window that the series is
-/// taken to cover. Kept from step to step, since it takes six divisions.
+/// The factor that scales last minus first sample to the part of the window that the series is assumed to cover. Cached
+/// across steps, because it costs six divisions.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extrapolation {
     sampled: f64,
@@ -187,10 +185,10 @@ impl Extrapolation {
         let mut to_start = shape.to_start as f64 / 1000.0;
         let mut to_end = shape.to_end as f64 / 1000.0;
         let sampled = shape.covered as f64 / 1000.0;
-        // The start of a counter is no scrape, so it tells nothing of the interval; one sample alone goes nowhere.
+        // A start timestamp is not a scrape, so it is excluded from the average. A single sample is not extrapolated.
         let average = shape.between as f64 / 1000.0 / shape.gaps.max(1) as f64;
-        // Samples this close to an edge are taken to go on up to it; otherwise the series is taken to begin or end half
-        // an interval away.
+        // Extrapolate to an edge within the threshold. Otherwise assume the series starts or ends half an interval
+        // away.
         let threshold = average * 1.1;
         if to_start >= threshold {
             to_start = average / 2.0;
@@ -201,10 +199,11 @@ impl Extrapolation {
         Self { sampled, to_start, to_end, factor: factor(sampled, to_start, to_end, per) }
     }
 
-    /// The factor for a counter whose first value is `first` (NaN for gauges): it does not reach below zero.
+    /// The factor, limited so that a counter is not extrapolated below zero. `first` is its first value, NaN for
+    /// gauges.
     #[inline(always)]
     fn factor(&self, result: f64, first: f64, per: f64) -> f64 {
-        // Without a division where zero is clearly farther away than the edge.
+        // Avoid the division if the zero crossing is clearly beyond the edge.
         let near_zero = result > 0.0 && first >= 0.0 && self.sampled * first <= self.to_start * result * (1.0 + 1e-9);
         if near_zero {
             let to_zero = self.sampled * (first / result);
@@ -221,8 +220,8 @@ fn factor(sampled: f64, to_start: f64, to_end: f64, per: f64) -> f64 {
     if per != 0.0 { factor / per } else { factor }
 }
 
-/// `rate`, `increase` and `delta` of `anchored` and `smoothed` selectors: no extrapolation, the edges are samples before
-/// (and after) the window, or points on the line between them.
+/// `rate`, `increase` and `delta` for `anchored` and `smoothed` selectors. Instead of extrapolating, edge values are
+/// taken or interpolated from the samples around the window's edges.
 #[derive(Clone)]
 pub struct Extended {
     /// Counter (correct for resets) rather than gauge.
@@ -233,13 +232,13 @@ pub struct Extended {
     pub smoothed: bool,
 }
 
-/// The value at `t` on the line between two samples; a counter that fell is taken to have restarted at zero.
+/// Interpolates linearly between two samples at `t`. A counter that decreased is assumed to have restarted at zero.
 pub fn interpolate(left: (i64, f64), right: (i64, f64), t: i64, counter: bool) -> f64 {
     let from = if counter && right.1 < left.1 { 0.0 } else { left.1 };
     from + (right.1 - from) * (t - left.0) as f64 / (right.0 - left.0) as f64
 }
 
-/// The last sample at or before the window's start (or the first of all), as an offset into `ts`.
+/// Index of the last sample at or before the window's start, or 0 if there is none.
 pub(super) fn anchor(ts: &[i64], start: i64) -> usize {
     ts[..ts.len() - 1].partition_point(|t| *t <= start).saturating_sub(1)
 }
@@ -271,7 +270,7 @@ impl Kernel for Extended {
             // Samples on the edges are part of `left` and `right` already.
             first += usize::from(ts[first] <= window.start);
             let end = last + usize::from(ts[last] < window.end);
-            // What resets took away is added up on its own first, as Prometheus does.
+            // Sum the reset corrections separately first, as Prometheus does.
             let (mut previous, mut lost) = (left, 0.0);
             for &v in vs.get(first..end).unwrap_or_default().iter().chain([&right]) {
                 if v < previous {
@@ -307,12 +306,12 @@ impl Kernel for Instant {
     }
 }
 
-/// `resets` and `changes`: how many neighbours in the window differ in a way.
+/// `resets` and `changes`: counts the resets or value changes between adjacent samples in the window.
 #[derive(Clone)]
 pub struct Transitions {
     /// `resets` rather than `changes`.
     pub resets: bool,
-    /// `anchored`: the last sample before the window takes part.
+    /// `anchored`: include the last sample before the window.
     pub anchored: bool,
     at: Vec<u32>,
     lo: usize,
@@ -320,7 +319,7 @@ pub struct Transitions {
 }
 
 impl Transitions {
-    /// `resets` (or else `changes`), `anchored` or not.
+    /// Counts resets if `resets`, otherwise changes.
     pub fn new(resets: bool, anchored: bool) -> Self {
         Self { resets, anchored, at: Vec::new(), lo: 0, hi: 0 }
     }
@@ -423,7 +422,7 @@ mod tests {
             starts_overlap(&ts, starts, &[5], &windows)
         };
         let overlap = [5, 5, 15, 15];
-        assert!(!at(40, 40, &overlap), "a sample of another kind is there too");
+        assert!(!at(40, 40, &overlap), "the window has mixed sample types");
         assert!(at(40, 35, &overlap));
         assert!(at(30, 11, &overlap));
         assert!(!at(30, 10, &overlap), "the sample before is outside");

@@ -38,7 +38,7 @@ impl Kernel for Deriv {
         if hi - lo < 2 {
             return ABSENT;
         }
-        // A time near the samples keeps the sums small and so exact.
+        // An origin near the samples keeps the sums small, which preserves precision.
         linear_regression(&points.ts[lo..hi], &points.vs[lo..hi], points.ts[lo]).0
     }
 }
@@ -46,7 +46,7 @@ impl Kernel for Deriv {
 /// `predict_linear`.
 #[derive(Clone)]
 pub struct PredictLinear {
-    /// How far ahead, seconds, for each step.
+    /// Seconds to predict ahead, at each step.
     pub ahead: Vec<f64>,
 }
 

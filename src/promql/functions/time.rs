@@ -1,13 +1,13 @@
 //! Calendar functions of a Unix time in seconds, UTC.
 //!
-//! *Invariants:* defined for every float, with the outcome of Go on amd64: what does not fit a whole number is the least
-//! `i64`, and dates follow the proleptic Gregorian calendar from its [`FIRST_SECOND`] on.
+//! *Invariants:* defined for every float, with the same results as Go on amd64. A value that does not fit an `i64`
+//! becomes `i64::MIN`, and dates follow the proleptic Gregorian calendar from [`FIRST_SECOND`] on.
 //!
 //! *Not here:* `time()` and `timestamp()` (`exec`).
 
 use crate::promql::signature::FunctionName;
 
-/// The calendar function called `name`, if it is one.
+/// Returns the implementation of `name` if it is a calendar function.
 pub fn calendar(name: FunctionName) -> Option<fn(f64) -> f64> {
     use FunctionName as F;
     Some(match name {
@@ -30,13 +30,13 @@ const FIRST_SECOND: i64 = -9_223_372_028_741_760_000;
 
 /// Days since 1970-01-01, and the second of that day.
 fn day_and_second(t: f64) -> (i64, i64) {
-    // The floats next to the bounds of i64 are the bounds themselves: -2^63 and 2^63.
+    // As floats, the bounds of i64 are exactly -2^63 and 2^63.
     const BOUND: f64 = (1u64 << 63) as f64;
     let seconds = if (-BOUND..BOUND).contains(&t) { t as i64 } else { i64::MIN };
     if seconds >= FIRST_SECOND {
         return (seconds.div_euclid(DAY), seconds.rem_euclid(DAY));
     }
-    // Go counts from its first second in 64 bits without a sign: one that lies before it comes out 2^64 seconds later.
+    // Go counts from `FIRST_SECOND` in a `uint64`, so earlier times wrap around by 2^64 seconds.
     let (later, day) = (i128::from(seconds) + (1 << 64), i128::from(DAY));
     ((later / day) as i64, (later % day) as i64)
 }
@@ -102,14 +102,14 @@ mod tests {
         assert_eq!(all(1_230_768_000.0), [2009., 1., 1., 4., 1., 0., 0., 31.]);
     }
 
-    /// Go on amd64 converts all of them to the least `i64` (`CVTTSD2SQ`), and its calendar makes of that the second 2^63:
+    /// Go on amd64 converts all these values to `i64::MIN` (`CVTTSD2SQ`), which its calendar wraps to second 2^63:
     /// Sunday, December 4 of the year 292277026596, 15:30:08.
     #[test]
     fn what_is_no_time_has_the_date_that_go_gives_it() {
         for t in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1e300, i64::MAX as f64, i64::MIN as f64] {
             assert_eq!(all(t), [292_277_026_596., 12., 4., 0., 339., 15., 30., 31.], "{t}");
         }
-        // The first and the last float that are times of the calendar.
+        // The smallest and largest floats within the calendar's range.
         assert_eq!(all(FIRST_SECOND as f64)[..3], [-292_277_022_400., 3., 1.]);
         assert_eq!(all(9_223_372_036_854_774_784.)[..3], [292_277_026_596., 12., 4.]);
     }

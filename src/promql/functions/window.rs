@@ -1,19 +1,19 @@
 //! Windows of a range selector sliding over the decoded samples of one series.
 //!
-//! *Invariants:* windows are open on the left and closed on the right; both edges move forward only, so a series is
-//! walked once whatever the number of steps. [`ABSENT`] is no result of any arithmetic.
+//! *Invariants:* windows are left-open and right-closed. Both edges only advance, so a series is traversed once
+//! regardless of the number of steps. Arithmetic never produces [`ABSENT`].
 //!
-//! *Not here:* what is computed inside a window (`rate`, `over_time`, `regression`), decoding (`exec::reader`).
+//! *Not here:* the kernels (`rate`, `over_time`, `regression`), decoding (`exec::reader`).
 
 use crate::model::{STALE_NAN_BITS, StepGrid};
 
 /// Marks a step without a sample in a column of floats.
 ///
-/// It is the stale marker, a signalling NaN: stored ones never get past a selector and no operation yields one, so no
-/// bitmap is needed next to the values.
+/// This is the stale marker, a signalling NaN. Selectors filter out stored markers and no operation produces one, so
+/// columns need no validity bitmap.
 pub const ABSENT: f64 = f64::from_bits(STALE_NAN_BITS);
 
-/// Whether a column holds nothing at this place.
+/// Whether `v` is the [`ABSENT`] marker.
 #[inline(always)]
 pub fn is_absent(v: f64) -> bool {
     v.to_bits() == STALE_NAN_BITS
@@ -22,28 +22,27 @@ pub fn is_absent(v: f64) -> bool {
 /// Float samples of one series: no stale markers, no histograms.
 #[derive(Debug, Clone, Copy)]
 pub struct Points<'a> {
-    /// Milliseconds, strictly ascending.
+    /// Timestamps in milliseconds, strictly increasing.
     pub ts: &'a [i64],
-    /// Values.
     pub vs: &'a [f64],
-    /// Start timestamps (0 is none), or empty where none is known.
+    /// Start timestamps (0 if unset); empty if the series has none.
     pub starts: &'a [i64],
 }
 
-/// Where the windows of a range selector lie.
+/// Defines a selector's window at each step.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Windows {
     /// Steps of the result.
     pub grid: StepGrid,
-    /// How far the window's end lies before its step, milliseconds.
+    /// Milliseconds by which the window's end precedes its step.
     pub offset: i64,
-    /// Length of the window, milliseconds.
+    /// Window length in milliseconds.
     pub range: i64,
-    /// The time `@` fixes instead of the step.
+    /// The `@` timestamp, which replaces the step's time.
     pub at: Option<i64>,
-    /// How far samples before the window are wanted too (`anchored`, `smoothed`), milliseconds.
+    /// Extra milliseconds to read before the window (`anchored`, `smoothed`).
     pub before: i64,
-    /// How far samples after the window are wanted too (`smoothed`), milliseconds.
+    /// Extra milliseconds to read after the window (`smoothed`).
     pub after: i64,
 }
 
@@ -57,20 +56,20 @@ impl Windows {
     }
 }
 
-/// One window.
+/// The time range of one step.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Window {
-    /// Left edge, outside.
+    /// Left edge, exclusive.
     pub start: i64,
-    /// Right edge, inside.
+    /// Right edge, inclusive.
     pub end: i64,
     /// Timestamp of the step.
     pub t: i64,
-    /// Number of the step.
+    /// Index of the step.
     pub step: usize,
 }
 
-/// A function of the samples `lo..hi` of a series, called with edges that never go back.
+/// A function over the samples `lo..hi` of a series. Within a series, `lo` and `hi` never decrease.
 pub trait Kernel {
     /// Called once for each series, before the first window.
     fn begin(&mut self, _points: Points<'_>) {}
@@ -79,12 +78,10 @@ pub trait Kernel {
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, window: Window) -> f64;
 }
 
-/// First and last (exclusive) sample of a window, moved from step to step.
+/// The index range `lo..hi` of a window's samples, advanced from step to step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Edges {
-    /// First sample inside.
     pub lo: usize,
-    /// First sample behind.
     pub hi: usize,
 }
 
@@ -99,8 +96,8 @@ impl Edges {
     }
 }
 
-/// First index at or after `from` whose timestamp is greater than `t`: a few single steps, then doubling ones, so that
-/// neither a step of the scrape interval nor a jump over a day is slow.
+/// First index at or after `from` whose timestamp is greater than `t`. Scans a few samples, then gallops, so that
+/// advancing by one scrape interval and by a day are both fast.
 #[inline(always)]
 pub fn seek(ts: &[i64], from: usize, t: i64) -> usize {
     let mut at = from;
@@ -119,7 +116,7 @@ pub fn seek(ts: &[i64], from: usize, t: i64) -> usize {
     at + ts[at..end].partition_point(|x| *x <= t)
 }
 
-/// Samples in windows between two looks at the cancellation.
+/// Number of window samples processed between cancellation checks.
 const CHECK_EVERY: usize = 1 << 18;
 
 /// Runs a kernel over all windows of one series.
@@ -127,8 +124,8 @@ pub fn run<K: Kernel>(kernel: &mut K, points: Points<'_>, windows: &Windows, out
     run_until(kernel, points, windows, out, &|| false);
 }
 
-/// As [`run`]. It ends early, with windows left out, once `stopped` says so: one series may have as many windows of as many
-/// samples as a query may have at all.
+/// Like [`run`], but skips the remaining windows once `stopped` returns true. A single series can reach the query's
+/// limits on both steps and samples, so checking between series is not enough.
 pub fn run_until<K: Kernel>(
     kernel: &mut K,
     points: Points<'_>,

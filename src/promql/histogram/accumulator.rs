@@ -1,10 +1,9 @@
-//! A native histogram to which others are added.
+//! A running sum of native histograms.
 //!
-//! *Invariants:* exponential histograms of different resolution meet at the lower one, zero buckets at the wider one,
-//! custom buckets at the bounds both have. Exponential and custom buckets never meet. Nothing is allocated where the
-//! buckets of what is added are there already.
+//! *Invariants:* a sum has the lower resolution, the wider zero bucket and the intersection of the custom bounds of its
+//! operands. Exponential and custom buckets cannot be combined. Adding to existing buckets does not allocate.
 //!
-//! *Not here:* means (`mean`), how numbers are added (`cell`).
+//! *Not here:* means (`mean`), plain and compensated addition (`cell`).
 
 use super::cell::Cell;
 use super::side::{Coarser, Side, coarser, steps};
@@ -16,12 +15,12 @@ use crate::model::{Histogram, ResetHint};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IncompatibleSchemas;
 
-/// What there is to say about an addition.
+/// Conditions of an addition that the caller may report as annotations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Added {
-    /// One operand is known to be a reset and the other known not to be.
+    /// One operand has the hint `Reset` and the other `NotReset`.
     pub hints_clash: bool,
-    /// Custom bounds differed and were cut down to the common ones.
+    /// Custom bounds differed and were reduced to their intersection.
     pub bounds_reconciled: bool,
 }
 
@@ -40,7 +39,7 @@ pub struct Accumulator<C> {
 }
 
 impl<C: Cell> Accumulator<C> {
-    /// Begins with a histogram.
+    /// Starts the sum at `h`.
     pub fn of(h: &Histogram) -> Self {
         Self {
             reset_hint: h.reset_hint,
@@ -85,7 +84,7 @@ impl<C: Cell> Accumulator<C> {
         self.zero.absorb(zero.cell, sign);
         self.reduce_to(h.schema);
         let by = steps(h.schema, self.schema);
-        // Without buckets that became part of the zero bucket.
+        // Skip buckets that were merged into the zero bucket.
         let cells = |spans, counts, skip| indexed(spans, counts).skip(skip).map(|(at, c)| (at, C::of(c)));
         self.positive.add(Coarser::of(cells(&h.positive_spans, &h.positive, zero.positive), by), sign);
         self.negative.add(Coarser::of(cells(&h.negative_spans, &h.negative, zero.negative), by), sign);
@@ -102,7 +101,7 @@ impl<C: Cell> Accumulator<C> {
         self.schema = schema;
     }
 
-    /// Cuts custom bounds down to those that `h` has too; whether any differed.
+    /// Intersects the custom bounds with those of `h`; returns whether they differed.
     fn reconcile_bounds(&mut self, h: &Histogram) -> bool {
         if self.bounds == h.custom_values {
             return false;
@@ -113,7 +112,7 @@ impl<C: Cell> Accumulator<C> {
         true
     }
 
-    /// Widens the own zero bucket until that of `h` fits; returns what the one of `h` would be.
+    /// Widens both zero buckets to a common threshold; returns the widened zero bucket of `h`.
     fn reconcile_zero(&mut self, h: &Histogram) -> Zero<C> {
         let mut other = Zero { threshold: h.zero_threshold, cell: C::of(h.zero_count), positive: 0, negative: 0 };
         loop {
@@ -126,26 +125,26 @@ impl<C: Cell> Accumulator<C> {
                 self.positive.drop_first(own.positive);
                 self.negative.drop_first(own.negative);
             } else {
-                // They meet, or one of them is no number and never will.
+                // The thresholds are equal, or one is NaN and they never will be.
                 return other;
             }
         }
     }
 
-    /// Multiplies or divides everything.
+    /// Applies a scaling function to all counts and the sum.
     pub fn map(&mut self, f: impl Fn(f64) -> f64) {
         (self.zero, self.count, self.sum) = (self.zero.map(&f), self.count.map(&f), self.sum.map(&f));
         self.positive.map(&f);
         self.negative.map(&f);
     }
 
-    /// Whether any number has become infinite.
+    /// Whether the sum or any count is infinite.
     pub fn overflows(&self) -> bool {
         let buckets = self.positive.cells().iter().chain(self.negative.cells());
         [self.zero, self.count, self.sum].iter().chain(buckets).any(|c| c.raw().is_infinite())
     }
 
-    /// Observations so far.
+    /// The current number of observations.
     pub fn count(&self) -> f64 {
         self.count.value()
     }
@@ -171,13 +170,13 @@ impl<C: Cell> Accumulator<C> {
     }
 }
 
-/// One of two histograms is known to follow a reset and the other known not to.
+/// Whether one hint is `Reset` and the other `NotReset`.
 fn hints_clash(a: ResetHint, b: ResetHint) -> bool {
     use ResetHint::{NotReset, Reset};
     matches!((a, b), (Reset, NotReset) | (NotReset, Reset))
 }
 
-/// What is known of a reset in a sum.
+/// The reset hint of a sum.
 fn combined_hint(a: ResetHint, b: ResetHint) -> ResetHint {
     match (a, b) {
         _ if a == b => a,
@@ -186,26 +185,25 @@ fn combined_hint(a: ResetHint, b: ResetHint) -> ResetHint {
     }
 }
 
-/// The bucket among fewer bounds that takes in a bucket of `bounds`.
+/// Maps a bucket index under `bounds` to the index of the enclosing bucket under `common`.
 fn to_common(at: i32, bounds: &[f64], common: &[f64]) -> i32 {
     let upper = bounds.get(at.max(0) as usize).copied().unwrap_or(f64::INFINITY);
     common.partition_point(|bound| *bound < upper) as i32
 }
 
-/// A zero bucket made wider.
+/// A widened zero bucket.
 pub(super) struct Zero<C> {
-    /// How far it reaches.
     pub threshold: f64,
-    /// Observations.
+    /// Count of observations.
     pub cell: C,
-    /// How many positive buckets are part of it.
+    /// Number of positive buckets merged into it.
     positive: usize,
-    /// How many negative ones.
+    /// Number of negative buckets merged into it.
     negative: usize,
 }
 
-/// What the zero bucket of `h` would be if it reached to `threshold` (at least as far as it does), or to the end of the
-/// populated bucket that lies there.
+/// The zero bucket of `h` widened to `threshold`, which must be at least its current one. If `threshold` falls inside a
+/// populated bucket, it extends to the end of that bucket.
 pub(super) fn zero_of<C: Cell>(h: &Histogram, threshold: f64) -> Zero<C> {
     let cells = |spans, counts| indexed(spans, counts).map(|(at, c)| (at, C::of(c)));
     let positive = || cells(&h.positive_spans, &h.positive);
@@ -225,14 +223,15 @@ fn widened<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
         let positive = swallow(positive(), schema, &mut wide, &mut cell);
         let before = wide;
         let negative = swallow(negative(), schema, &mut wide, &mut cell);
-        // Where the negative side made it wider, more positive buckets may belong to it.
+        // If the negative side widened the threshold, more positive buckets may fall within it.
         if wide <= before || before.is_nan() {
             return Zero { threshold: wide, cell, positive, negative };
         }
     }
 }
 
-/// Takes buckets that begin before `wide` into the zero bucket; a populated one that goes beyond makes it wider.
+/// Merges buckets that start below `wide` into the zero bucket and returns their number. A populated bucket that
+/// straddles `wide` raises it.
 fn swallow<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, wide: &mut f64, zero: &mut C) -> usize {
     let mut swallowed = 0;
     for (at, cell) in side {

@@ -1,6 +1,6 @@
 //! Sums, differences, products and comparison of native histograms.
 //!
-//! *Invariants:* results are float histograms: counts need not be whole.
+//! *Invariants:* results are float histograms, so counts may be fractional.
 //!
 //! *Not here:* compensated sums (`accumulator` with `Compensated` cells), means (`mean`).
 
@@ -8,14 +8,14 @@ use super::accumulator::{Accumulator, Added, IncompatibleSchemas};
 use super::side::Side;
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Two histograms combined.
+/// The sum or difference of two histograms.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Combined {
-    /// The outcome, compact.
+    /// The result, without empty buckets.
     pub histogram: Histogram,
-    /// One operand is known to be a reset and the other known not to be.
+    /// One operand has the hint `Reset` and the other `NotReset`.
     pub hints_clash: bool,
-    /// Custom bounds differed and were cut down to the common ones.
+    /// Custom bounds differed and were reduced to their intersection.
     pub bounds_reconciled: bool,
 }
 
@@ -24,7 +24,7 @@ pub fn add(a: &Histogram, b: &Histogram) -> Result<Combined, IncompatibleSchemas
     combine(a, b, 1.0)
 }
 
-/// `a - b`; the outcome's hint is left to the caller.
+/// `a - b`; the caller must set the result's reset hint.
 pub fn sub(a: &Histogram, b: &Histogram) -> Result<Combined, IncompatibleSchemas> {
     combine(a, b, -1.0)
 }
@@ -43,7 +43,7 @@ pub fn scaled(h: &Histogram, factor: f64) -> Histogram {
 /// The histogram with all counts and the sum divided; a negative divisor makes it a gauge.
 pub fn divided(h: &Histogram, by: f64) -> Histogram {
     if by == 0.0 {
-        // Only count, sum and zero bucket can say "infinite" or "undefined" about themselves.
+        // Division by zero drops the buckets; only count, sum and the zero bucket become Inf or NaN.
         let bare = Histogram {
             positive: Vec::new(),
             negative: Vec::new(),
@@ -102,7 +102,7 @@ pub fn same(a: &Histogram, b: &Histogram) -> bool {
         && counts(&a.negative, &b.negative)
 }
 
-/// Whether spans name the same buckets, in the same runs up to empty ones.
+/// Whether two span lists are equal after folding zero-length spans into the next offset.
 fn same_spans(a: &[Span], b: &[Span]) -> bool {
     fn folded(spans: &[Span]) -> impl Iterator<Item = Span> {
         let mut gap = 0i32;
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn meets_at_the_wider_zero_bucket() {
-        // (0.5, 1] straddles 0.6, so the zero bucket grows to 1 and takes it in; the other side follows.
+        // (0.5, 1] straddles 0.6, so the zero bucket widens to 1 and absorbs it and its negative counterpart.
         let mut narrow = of(0, 0, &[1.0, 2.0]);
         (narrow.negative_spans, narrow.negative) = (narrow.positive_spans.clone(), vec![4.0, 8.0]);
         let wide = Histogram { zero_threshold: 0.6, zero_count: 16.0, ..Histogram::default() };

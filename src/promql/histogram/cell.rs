@@ -1,10 +1,11 @@
-//! A number that is added to, plainly or compensated.
+//! Plain and compensated scalar accumulators.
 //!
-//! *Invariants:* plain cells are plain `f64` arithmetic, compensated ones Neumaier's in the order of `util/kahansum`.
+//! *Invariants:* plain cells use ordinary `f64` arithmetic. Compensated cells use Neumaier summation, in the same order
+//! of operations as `util/kahansum`.
 
 use crate::promql::functions::kahan;
 
-/// A number under construction.
+/// A running sum.
 pub trait Cell: Copy {
     /// A cell that holds `v`.
     fn of(v: f64) -> Self;
@@ -12,16 +13,15 @@ pub trait Cell: Copy {
     /// Adds `sign` times another cell; `sign` is 1 or −1.
     fn absorb(&mut self, other: Self, sign: f64);
 
-    /// Multiplies or divides all that is held.
+    /// Applies a scaling function to the sum and its compensation.
     fn map(self, f: impl Fn(f64) -> f64) -> Self;
 
-    /// The number as far as it is known, without compensation.
+    /// The sum without its compensation.
     fn raw(self) -> f64;
 
-    /// The number.
+    /// The sum including its compensation.
     fn value(self) -> f64;
 
-    /// Adds a number.
     #[inline(always)]
     fn add(&mut self, v: f64) {
         self.absorb(Self::of(v), 1.0);

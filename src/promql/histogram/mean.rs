@@ -1,20 +1,20 @@
 //! The mean of native histograms.
 //!
-//! *Invariants:* the sum is compensated and divided at the end; where it would overflow, the mean goes on incrementally.
+//! *Invariants:* the sum is compensated and divided at the end. If it would overflow, an incremental mean takes over.
 
 use super::accumulator::{Accumulator, Added, IncompatibleSchemas};
 use super::arithmetic::divided;
 use super::cell::Compensated;
 use crate::model::Histogram;
 
-/// A mean under way.
+/// A running mean.
 #[derive(Debug, Clone)]
 pub struct Mean {
-    /// The sum, or once that would overflow the mean.
+    /// The sum, or the mean once the sum would overflow.
     total: Accumulator<Compensated>,
     taken: f64,
     incremental: bool,
-    /// No number in `total` can be larger.
+    /// Upper bound on the absolute values in `total`.
     magnitude: f64,
 }
 
@@ -24,7 +24,6 @@ impl Mean {
         Self { total: Accumulator::of(h), taken: 1.0, incremental: false, magnitude: magnitude(h) }
     }
 
-    /// Takes one more histogram.
     pub fn push(&mut self, h: &Histogram) -> Result<Added, IncompatibleSchemas> {
         self.taken += 1.0;
         if !self.incremental {
@@ -32,7 +31,7 @@ impl Mean {
             if self.magnitude.is_finite() {
                 return self.total.add(h, 1.0);
             }
-            // It may overflow now: try it.
+            // The sum may overflow, so try it on a copy.
             let mut sum = self.total.clone();
             let added = sum.add(h, 1.0)?;
             if !sum.overflows() {
@@ -48,7 +47,6 @@ impl Mean {
         self.total.add(&divided(h, self.taken), 1.0)
     }
 
-    /// The mean.
     pub fn finish(mut self) -> Histogram {
         if !self.incremental {
             let taken = self.taken;
@@ -58,7 +56,7 @@ impl Mean {
     }
 }
 
-/// The largest number of a histogram.
+/// The largest absolute value among a histogram's counts and sum.
 fn magnitude(h: &Histogram) -> f64 {
     let buckets = h.positive.iter().chain(&h.negative);
     [h.zero_count, h.count, h.sum].iter().chain(buckets).fold(0.0, |m, v| m.max(v.abs()))

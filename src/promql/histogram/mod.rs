@@ -1,8 +1,9 @@
-//! Arithmetic on native histograms, and what is read from them: quantiles, fractions, parts.
+//! Operations on native histograms: arithmetic, quantiles, fractions and trimming.
 //!
-//! *Invariants:* operations do not change their operands. Malformed histograms give odd results, never a panic.
+//! *Invariants:* operations do not modify their operands. Malformed histograms may give meaningless results, but never
+//! panic.
 //!
-//! *Not here:* what a histogram is (`model::histogram`), classic buckets (`functions::quantile`), windows of them
+//! *Not here:* the histogram type (`model::histogram`), classic buckets (`functions::quantile`), range functions
 //! (`functions::histogram_range`).
 
 pub mod accumulator;
@@ -29,7 +30,7 @@ mod tests {
     use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
     use crate::model::{Histogram, Span};
 
-    /// Positive buckets from an index on.
+    /// A histogram with consecutive positive buckets from index `offset`.
     pub fn of(schema: i32, offset: i32, counts: &[f64]) -> Histogram {
         Histogram {
             schema,
@@ -40,7 +41,7 @@ mod tests {
         }
     }
 
-    /// Custom buckets.
+    /// A histogram with custom buckets.
     pub fn custom(bounds: &[f64], counts: &[f64]) -> Histogram {
         Histogram { custom_values: bounds.to_vec(), ..of(CUSTOM_BUCKETS_SCHEMA, 0, counts) }
     }

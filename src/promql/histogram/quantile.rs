@@ -1,8 +1,8 @@
 //! Quantiles, fractions and variance of native histograms.
 //!
-//! *Invariants:* within a bucket observations are taken to lie as those of a histogram of higher resolution would: evenly
-//! on a logarithmic scale, but evenly on a linear one in the zero bucket and in custom buckets. The order of operations
-//! is that of Prometheus' `quantile.go`.
+//! *Invariants:* interpolation is logarithmic within exponential buckets, consistent with a higher-resolution
+//! histogram, and linear within the zero bucket and custom buckets. The order of operations follows Prometheus'
+//! `quantile.go`.
 //!
 //! *Not here:* quantiles of classic buckets (`functions::quantile`).
 
@@ -10,16 +10,16 @@ use crate::model::Histogram;
 use crate::model::buckets::{Bucket, indexed, negative, positive, reversed, zero};
 use crate::promql::functions::kahan;
 
-/// What observations of NaN do to a quantile: they count but are in no bucket.
+/// The effect of NaN observations on a quantile. They are included in the count but in no bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NanObservations {
-    /// The quantile is one of them.
+    /// The quantile falls among the NaN observations.
     Result,
-    /// They are taken to be above all others.
+    /// NaN observations rank above all others, which skews the result upwards.
     Skew,
 }
 
-/// A bucket by its place.
+/// Identifies a bucket by sign and index.
 #[derive(Debug, Clone, Copy)]
 enum Place {
     Negative(i32),
@@ -27,21 +27,21 @@ enum Place {
     Positive(i32),
 }
 
-/// Places and counts of the buckets, ascending.
+/// Bucket indexes and counts, by ascending bound.
 fn ascending(h: &Histogram) -> impl Iterator<Item = (Place, f64)> {
     let zero = (h.zero_count > 0.0).then_some((Place::Zero, h.zero_count));
     let negative = reversed(&h.negative_spans, &h.negative).map(|(i, c)| (Place::Negative(i), c));
     negative.chain(zero).chain(indexed(&h.positive_spans, &h.positive).map(|(i, c)| (Place::Positive(i), c)))
 }
 
-/// Places and counts of the buckets, descending.
+/// Bucket indexes and counts, by descending bound.
 fn descending(h: &Histogram) -> impl Iterator<Item = (Place, f64)> {
     let zero = (h.zero_count > 0.0).then_some((Place::Zero, h.zero_count));
     let positive = reversed(&h.positive_spans, &h.positive).map(|(i, c)| (Place::Positive(i), c));
     positive.chain(zero).chain(indexed(&h.negative_spans, &h.negative).map(|(i, c)| (Place::Negative(i), c)))
 }
 
-/// The bucket at a place, cut off where it overlaps with the zero bucket.
+/// The bucket at an index, clipped where it overlaps the zero bucket.
 fn bucket(h: &Histogram, place: Place, count: f64) -> Bucket {
     match place {
         Place::Zero => zero(h),
@@ -56,7 +56,7 @@ fn bucket(h: &Histogram, place: Place, count: f64) -> Bucket {
     }
 }
 
-/// The zero bucket of a histogram whose observations all have one sign has that sign too.
+/// Restricts the zero bucket to one sign if all other buckets have that sign.
 fn one_sided(h: &Histogram, b: &mut Bucket) {
     match (h.negative.is_empty(), h.positive.is_empty()) {
         (true, false) => b.lower = 0.0,
@@ -65,8 +65,8 @@ fn one_sided(h: &Histogram, b: &mut Bucket) {
     }
 }
 
-/// Walks up to the bucket in which the count reaches `rank`: that bucket's place and count, and the count so far. Where
-/// no bucket does, the last one.
+/// Advances to the bucket where the cumulative count reaches `rank`, or to the last one. Returns that bucket's index
+/// and count, and the cumulative count.
 fn locate(walk: &mut impl Iterator<Item = (Place, f64)>, rank: f64) -> (Option<(Place, f64)>, f64) {
     let (mut last, mut count) = (None, 0.0);
     for (place, in_bucket) in walk {
@@ -82,7 +82,7 @@ fn locate(walk: &mut impl Iterator<Item = (Place, f64)>, rank: f64) -> (Option<(
     (last, count)
 }
 
-/// The `q`-quantile, and what NaN observations did to it.
+/// The `q`-quantile, and the effect of any NaN observations on it.
 pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
     if q < 0.0 {
         return (f64::NEG_INFINITY, None);
@@ -93,7 +93,7 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
     if h.count == 0.0 || q.is_nan() {
         return (f64::NAN, None);
     }
-    // The shorter way; NaN observations count as the highest ones, so with them only the way up gives the rank.
+    // Walk from the nearer end. NaN observations rank highest, so if there are any, walk upwards.
     let upwards = h.sum.is_nan() || q < 0.5;
     let mut rank = if upwards { q * h.count } else { (1.0 - q) * h.count };
     let mut total = h.count;
@@ -126,11 +126,11 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
         return if h.sum.is_nan() { (f64::NAN, Some(NanObservations::Result)) } else { (b.upper, None) };
     }
     rank = if upwards { rank - (count - b.count) } else { count - rank };
-    // −Inf and +Inf observed make the sum NaN too, but they are in buckets.
+    // Observing both −Inf and +Inf also makes the sum NaN, but those observations are in buckets.
     (interpolate(h, &b, rank / b.count), (total < h.count).then_some(NanObservations::Skew))
 }
 
-/// The value below which a share of a bucket's observations lie.
+/// The value below which the given fraction of a bucket's observations lie.
 fn interpolate(h: &Histogram, b: &Bucket, share: f64) -> f64 {
     if h.is_custom() || (b.lower <= 0.0 && b.upper >= 0.0) {
         return b.lower + (b.upper - b.lower) * share;
@@ -142,7 +142,7 @@ fn interpolate(h: &Histogram, b: &Bucket, share: f64) -> f64 {
     -(log_upper + (log_lower - log_upper) * (1.0 - share)).exp2()
 }
 
-/// The share of a bucket's observations below `v`, a value inside of it, on a logarithmic scale.
+/// The fraction of a bucket's observations below `v`, interpolated logarithmically. `v` must be in the bucket.
 pub(super) fn share_below(b: &Bucket, v: f64) -> f64 {
     let (log_lower, log_upper, log_v) = (b.lower.abs().log2(), b.upper.abs().log2(), v.abs().log2());
     if v > 0.0 {
@@ -152,7 +152,7 @@ pub(super) fn share_below(b: &Bucket, v: f64) -> f64 {
     }
 }
 
-/// The share of observations between `lower` and `upper`, and whether there are NaN ones, which are not.
+/// The fraction of observations between `lower` and `upper`, and whether NaN observations were excluded.
 pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
     if h.count == 0.0 || lower.is_nan() || upper.is_nan() {
         return (f64::NAN, false);
@@ -180,7 +180,7 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
                 *slot = Some(if !h.is_custom() && !around_zero {
                     rank + b.count * share_below(&b, edge)
                 } else if b.lower == f64::NEG_INFINITY {
-                    // Where in it they lie nobody knows: the lowest bucket counts as a whole.
+                    // An infinite bucket cannot be interpolated, so the lowest bucket counts in full.
                     b.count
                 } else {
                     rank + b.count * (edge - b.lower) / (b.upper - b.lower)
@@ -203,7 +203,7 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
     ((rank(upper_rank) - rank(lower_rank)) / h.count, nan_observations)
 }
 
-/// The estimated variance: every observation is taken to lie in the middle of its bucket.
+/// Estimates the variance, assuming that every observation lies at the midpoint of its bucket.
 pub fn variance(h: &Histogram) -> f64 {
     let mean = h.sum / h.count;
     let (mut sum, mut c) = (0.0, 0.0);

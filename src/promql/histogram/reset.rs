@@ -1,4 +1,4 @@
-//! Whether a counter histogram began anew.
+//! Counter reset detection for native histograms.
 //!
 //! *Invariants:* nothing is allocated unless custom bounds differ.
 
@@ -7,15 +7,15 @@ use super::side::{Coarser, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Whether a counter histogram began anew between `before` and `h`: its hint says so, or, where that says nothing, it
-/// is smaller anywhere. A gauge is treated as if it were a counter.
+/// Whether a counter reset occurred between `before` and `h`. A definite hint decides; otherwise any decreased count is
+/// a reset. Gauges are treated as counters.
 pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => return true,
         ResetHint::NotReset => return false,
         ResetHint::Unknown | ResetHint::Gauge => {}
     }
-    // Higher resolution and a narrower zero bucket come only with a reset.
+    // A higher resolution or a narrower zero bucket implies a reset.
     if h.count < before.count || h.is_custom() != before.is_custom() || h.schema > before.schema {
         return true;
     }
@@ -49,7 +49,7 @@ fn side_shrank(now: (&[Span], &[f64]), then: (&[Span], &[f64])) -> bool {
     shrank(indexed(now.0, now.1), indexed(then.0, then.1))
 }
 
-/// Whether any bucket has become smaller, or is gone although it was populated.
+/// Whether any bucket count decreased, or a populated bucket disappeared.
 fn shrank(now: impl Iterator<Item = (i32, f64)>, then: impl Iterator<Item = (i32, f64)>) -> bool {
     let mut now = now.peekable();
     for (at, count) in then {
@@ -63,7 +63,7 @@ fn shrank(now: impl Iterator<Item = (i32, f64)>, then: impl Iterator<Item = (i32
     false
 }
 
-/// As [`shrank`] for custom buckets, between the bounds that both histograms have.
+/// Like [`shrank`] for custom buckets, compared on the intersection of their bounds.
 fn shrank_between_bounds(h: &Histogram, before: &Histogram) -> bool {
     let common = h.custom_values.iter().filter(|b| before.custom_values.contains(b));
     let bounds: Vec<f64> = common.copied().chain([f64::INFINITY]).collect();

@@ -1,8 +1,8 @@
-//! The buckets of one side of a histogram under construction.
+//! The positive or negative buckets of a histogram accumulator.
 //!
-//! *Invariants:* indexes ascend strictly; indexes and cells have one length.
+//! *Invariants:* indexes are strictly increasing, with one cell per index.
 //!
-//! *Not here:* what an index means (`model::buckets`), zero buckets and custom bounds (`accumulator`).
+//! *Not here:* bucket boundaries (`model::buckets`), zero buckets and custom bounds (`accumulator`).
 
 use std::iter::Peekable;
 
@@ -10,7 +10,7 @@ use super::cell::Cell;
 use crate::model::Span;
 use crate::model::buckets::indexed;
 
-/// Buckets by index.
+/// Sparse buckets, sorted by index.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Side<C> {
     at: Vec<i32>,
@@ -31,23 +31,22 @@ impl<C: Cell> Side<C> {
         self.at.iter().copied().zip(self.cells.iter().copied())
     }
 
-    /// The cells.
     pub fn cells(&self) -> &[C] {
         &self.cells
     }
 
-    /// Forgets the first `n` buckets.
+    /// Removes the first `n` buckets.
     pub fn drop_first(&mut self, n: usize) {
         self.at.drain(..n);
         self.cells.drain(..n);
     }
 
-    /// Changes every cell.
+    /// Applies `f` to every cell.
     pub fn map(&mut self, f: impl Fn(f64) -> f64) {
         self.cells.iter_mut().for_each(|c| *c = c.map(&f));
     }
 
-    /// Moves buckets to other indexes, adding up those that meet; `to` must not descend.
+    /// Maps buckets to new indexes, summing those that collide. `to` must be non-decreasing.
     pub fn remap(&mut self, to: impl Fn(i32) -> i32) {
         let mut kept = 0;
         for i in 0..self.at.len() {
@@ -64,7 +63,7 @@ impl<C: Cell> Side<C> {
         self.cells.truncate(kept);
     }
 
-    /// Adds `sign` times other buckets, in ascending order of index (one index may come several times).
+    /// Adds `sign` times the buckets of `other`, which must be sorted by index; duplicates are allowed.
     pub fn add(&mut self, other: impl Iterator<Item = (i32, C)>, sign: f64) {
         let (mut i, mut missing) = (0, Vec::<(i32, C)>::new());
         for (at, cell) in other {
@@ -85,7 +84,7 @@ impl<C: Cell> Side<C> {
         }
     }
 
-    /// Puts in buckets that are not there yet, from the back so that each one moves once.
+    /// Inserts new buckets, working backwards so that each existing bucket moves once.
     fn insert(&mut self, missing: &[(i32, C)]) {
         let mut from = self.at.len();
         let mut to = from + missing.len();
@@ -131,14 +130,14 @@ pub fn coarser(at: i32, by: u32) -> i32 {
     (at.saturating_sub(1) >> by) + 1
 }
 
-/// Buckets in a schema `by` steps coarser: neighbours that meet are added up.
+/// An iterator that reduces buckets to a schema `by` steps coarser, summing those that merge.
 pub struct Coarser<I: Iterator> {
     inner: Peekable<I>,
     by: u32,
 }
 
 impl<C: Cell, I: Iterator<Item = (i32, C)>> Coarser<I> {
-    /// Coarser buckets of ascending ones.
+    /// `inner` must be sorted by index.
     pub fn of(inner: I, by: u32) -> Self {
         Self { inner: inner.peekable(), by }
     }

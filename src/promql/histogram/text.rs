@@ -6,7 +6,7 @@ use crate::model::Histogram;
 use crate::model::buckets::buckets;
 use crate::model::number::format_g;
 
-/// `{count:3, sum:4, [-1,-0.5):1, (1,2]:2}`: the buckets that hold something, ascending.
+/// Formats the non-empty buckets in ascending order: `{count:3, sum:4, [-1,-0.5):1, (1,2]:2}`.
 pub fn text(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", format_g(h.count), format_g(h.sum));
     for b in buckets(h).iter().filter(|b| b.count != 0.0) {

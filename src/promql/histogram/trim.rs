@@ -1,23 +1,23 @@
 //! `histogram </ v` and `histogram >/ v`: the observations on one side of a value.
 //!
-//! *Invariants:* a bucket on the side kept stays whole, one on the other goes; one that holds the value is divided as
-//! for fractions. Where anything went, count and sum are estimated anew from the buckets.
+//! *Invariants:* a bucket entirely on one side is kept or dropped in full. The bucket that contains the value is
+//! interpolated as in `histogram_fraction`. If anything was removed, count and sum are re-estimated from the buckets.
 
 use super::arithmetic::compacted;
 use super::quantile::share_below;
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, indexed, negative, positive, zero};
 
-/// Which observations stay.
+/// Which observations to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Keep {
-    /// Those below the value (`</`).
+    /// Observations below the value (`</`).
     Below,
-    /// Those above it (`>/`).
+    /// Observations above the value (`>/`).
     Above,
 }
 
-/// What is left so far.
+/// Running totals of the retained observations.
 #[derive(Default)]
 struct Left {
     count: f64,
@@ -26,7 +26,7 @@ struct Left {
 }
 
 impl Left {
-    /// Puts down what is kept of a bucket: how many observations, and around which value they lie.
+    /// Records a bucket's retained count and the midpoint of those observations.
     fn take(&mut self, slot: &mut f64, (kept, middle): (f64, f64)) {
         self.count += kept;
         self.sum += middle * kept;
@@ -74,7 +74,7 @@ pub fn trimmed(h: &Histogram, at: f64, keep: Keep) -> Histogram {
     compacted(out)
 }
 
-/// What is kept of the bucket that holds `at`.
+/// The retained count and midpoint of the bucket that contains `at`.
 fn divide(b: &Bucket, at: f64, keep: Keep, geometric: f64) -> (f64, f64) {
     if b.lower == f64::NEG_INFINITY || b.upper == f64::INFINITY {
         return divide_infinite(b, at, keep);
@@ -94,8 +94,8 @@ fn divide(b: &Bucket, at: f64, keep: Keep, geometric: f64) -> (f64, f64) {
     }
 }
 
-/// How observations lie in an infinite bucket nobody knows: it goes as a whole rather than in part, unless it begins or
-/// ends where no observation can be beyond `at`. Below a positive bound nothing is taken to be negative.
+/// An infinite bucket cannot be interpolated, so it is kept in full if its infinite end is on the retained side, and
+/// dropped otherwise. The exception is a lowest bucket with a positive upper bound, which is assumed to start at 0.
 fn divide_infinite(b: &Bucket, at: f64, keep: Keep) -> (f64, f64) {
     let finite = |v: f64| if v.is_infinite() { 0.0 } else { v };
     if b.lower != f64::NEG_INFINITY {
@@ -113,7 +113,7 @@ fn divide_infinite(b: &Bucket, at: f64, keep: Keep) -> (f64, f64) {
     }
 }
 
-/// What is kept of the zero bucket; that of a histogram whose observations all have one sign has that sign too.
+/// The retained count and midpoint of the zero bucket, which is one-sided if all other observations have one sign.
 fn zero_bucket(h: &Histogram, at: f64, keep: Keep) -> (f64, f64) {
     let mut b = zero(h);
     let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
@@ -125,7 +125,7 @@ fn zero_bucket(h: &Histogram, at: f64, keep: Keep) -> (f64, f64) {
     let width = b.upper - b.lower;
     match keep {
         Keep::Below if at <= b.lower => (0.0, 0.0),
-        // Asked before the one below: a zero bucket without width is not below its own value.
+        // Must precede the next arm, so that a zero-width bucket counts as above its own value.
         Keep::Above if at <= b.lower => (b.count, (b.lower + b.upper) / 2.0),
         Keep::Above if at >= b.upper => (0.0, 0.0),
         Keep::Below if at >= b.upper => (b.count, (b.lower + b.upper) / 2.0),
@@ -134,8 +134,7 @@ fn zero_bucket(h: &Histogram, at: f64, keep: Keep) -> (f64, f64) {
     }
 }
 
-/// The value that stands for observations between two bounds: the geometric mean with the sign of `geometric`, or where
-/// that is 0 the arithmetic one.
+/// The midpoint of two bounds: the geometric mean with the sign of `geometric`, or the arithmetic mean if that is 0.
 fn middle(lower: f64, upper: f64, geometric: f64) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,

@@ -1,6 +1,6 @@
-//! Where a number or a duration ends.
+//! Scans number and duration tokens.
 //!
-//! *Invariants:* what is accepted need not have a value: `literal` decides that.
+//! *Invariants:* a scanned token may still be invalid; `literal` checks its value.
 //!
 //! *Not here:* values (`promql::literal`).
 
@@ -9,7 +9,7 @@ use crate::model::labels::Quoted;
 use crate::promql::token::Kind;
 
 impl Lexer<'_> {
-    /// Cuts a number or duration whose first character is already read.
+    /// Scans a number or duration whose first character has been consumed.
     pub(super) fn number_or_duration(&mut self) -> Lexed {
         self.pos = self.start;
         self.before_duration = false;
@@ -66,7 +66,7 @@ impl Lexer<'_> {
         self.pos > self.start && !self.peek().is_some_and(is_alphanumeric)
     }
 
-    /// Behind the first digits of a duration: units and further digits. Units like `hs` are found out later.
+    /// Scans the units and digits after a duration's first number. Invalid units such as `hs` are rejected later.
     fn scan_rest_of_duration(&mut self) -> bool {
         if !self.accept_any("smhdwy") {
             return false;
@@ -80,7 +80,7 @@ impl Lexer<'_> {
             self.accept('s');
         }
         if self.peek().is_some_and(is_alphanumeric) {
-            // Shown in the error message.
+            // Include the character in the error message.
             self.pos += 1;
             return false;
         }

@@ -1,6 +1,6 @@
-//! Where a string ends, and whether its escapes are right.
+//! Scans string tokens and validates their escapes.
 //!
-//! *Invariants:* a string that is cut can be unquoted.
+//! *Invariants:* every scanned string can be unquoted.
 //!
 //! *Not here:* the bytes of the string (`promql::literal`).
 
@@ -9,7 +9,7 @@ use crate::promql::error::Mistake;
 use crate::promql::token::Kind;
 
 impl Lexer<'_> {
-    /// Cuts a string whose opening quote is already read.
+    /// Scans a string whose opening quote has been consumed.
     pub(super) fn string(&mut self, quote: char) -> Lexed {
         let raw = quote == '`';
         loop {
@@ -55,7 +55,7 @@ impl Lexer<'_> {
     }
 }
 
-/// `U+0063 'c'`; without the character where it cannot be printed.
+/// Formats a code point as `U+0063 'c'`, omitting an unprintable character.
 fn code_point(c: char) -> String {
     let number = format!("U+{:04X}", c as u32);
     if c.is_control() { number } else { format!("{number} '{c}'") }

@@ -1,7 +1,7 @@
 //! Duration expressions: arithmetic over numbers, durations, `step()`, `range()`, `min_of` and `max_of`.
 //!
-//! *Invariants:* a lone literal stays a literal; nesting and length are limited by [`super::DURATION_LIMIT`], so that
-//! what recurses over the tree (here, `promql::duration`, `promql::printer`) is bounded.
+//! *Invariants:* a lone literal stays a literal. [`super::DURATION_LIMIT`] limits nesting and length, which bounds
+//! recursion here and in `promql::duration` and `promql::printer`.
 //!
 //! *Not here:* values (`promql::duration`).
 
@@ -12,9 +12,9 @@ use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 use crate::promql::token::{Keyword, Kind};
 
-/// Most seconds a duration of 64 bits of nanoseconds can hold.
+/// The longest duration that fits in `i64` nanoseconds.
 const MAX_SECONDS: f64 = 9_223_372_036.854_775;
-/// Precedence of a sign: that of `*`.
+/// Precedence of a unary sign, equal to that of `*`.
 const SIGN: u8 = 2;
 
 fn operator(kind: Kind) -> Option<(DurationOp, u8)> {
@@ -31,13 +31,13 @@ fn operator(kind: Kind) -> Option<(DurationOp, u8)> {
 }
 
 impl Parser<'_> {
-    /// A duration expression in brackets.
+    /// Parses a duration expression in brackets.
     pub(super) fn duration(&mut self, context: Context) -> Result<ExprId, Mistake> {
         self.duration_budget = DURATION_LIMIT;
         self.duration_operation(1, context)
     }
 
-    /// What may follow `offset`: arithmetic only behind a parenthesis without a sign.
+    /// Parses the duration after `offset`. Arithmetic is only parsed if it starts with an unsigned parenthesis.
     pub(super) fn duration_of_offset(&mut self, context: Context) -> Result<ExprId, Mistake> {
         self.duration_budget = DURATION_LIMIT;
         let sign = self.sign()?;
@@ -127,7 +127,7 @@ impl Parser<'_> {
             expr.wrapped = true;
             return Ok(inner);
         }
-        // A literal cannot say that it stands in parentheses: an operation that does nothing says it.
+        // A literal has no `wrapped` flag, so record the parentheses on a unary plus.
         let id = self.push_duration(DurationOp::Add, None, Some(inner), open.span.to(close.span));
         if let Expr::Duration(expr) = self.ast.expr_mut(id) {
             expr.wrapped = true;

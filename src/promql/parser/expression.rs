@@ -1,9 +1,10 @@
-//! Operands, operators and what they nest in.
+//! Operator-precedence parsing of expressions.
 //!
-//! *Invariants:* the stack holds, from the outside in, what waits for an operand. An operator first completes what binds
-//! tighter: precedences rise from `or` over `and unless`, comparisons, `+ -`, `* / % atan2` (and signs) to `^`.
+//! *Invariants:* the stack holds the constructs awaiting an operand, outermost first. An operator first reduces those
+//! that bind more tightly. Precedence, lowest first: `or`; `and unless`; comparisons; `+ -`; `* / % atan2` and signs;
+//! `^`.
 //!
-//! *Not here:* selectors, ranges, modifiers (the files beside this one).
+//! *Not here:* selectors (`selector`), ranges (`range`), operator modifiers (`modifiers`).
 
 use super::{Context, Parser};
 use crate::promql::ast::{Aggregate, Binary, Call, Expr, ExprId, Matching};
@@ -14,13 +15,13 @@ use crate::promql::position::Span;
 use crate::promql::signature::Function;
 use crate::promql::token::{Keyword, Kind, Token};
 
-/// Precedence of a sign.
+/// Precedence of a unary sign.
 const SIGN: u8 = 5;
 
 const AGGREGATION: Context = Context { place: "aggregation", expected: "" };
 const NOWHERE: Context = Context { place: "", expected: "" };
 
-/// Something that waits for an operand.
+/// An unfinished construct awaiting an operand.
 pub(super) enum Frame {
     Sign { negative: bool, start: u32 },
     Binary { op: BinaryOp, lhs: ExprId, return_bool: bool, matching: Box<Matching> },
@@ -35,7 +36,7 @@ pub(super) struct Grouping {
     labels: Vec<std::sync::Arc<str>>,
 }
 
-/// What comes next.
+/// The element that the parser expects next.
 enum Next {
     Operand,
     Operator(ExprId),
@@ -95,7 +96,7 @@ impl Parser<'_> {
         }
     }
 
-    /// A name: a function if a parenthesis follows, else a metric.
+    /// Parses a name as a function call if a parenthesis follows, otherwise as a selector.
     fn call_or_selector(&mut self) -> Result<Next, Mistake> {
         let name = self.take()?;
         let callable = name.kind == Kind::Identifier || matches!(name.kind, Kind::Word(word) if word.is_function());
@@ -157,7 +158,7 @@ impl Parser<'_> {
         }
     }
 
-    /// What may follow a complete expression: the end of what it stands in.
+    /// Handles the token after a complete expression, which must end an argument, a parenthesis or the query.
     fn close(&mut self, value: ExprId, token: Token) -> Result<Next, Mistake> {
         match (self.stack.pop(), token.kind) {
             (None, Kind::Eof) => Ok(Next::Done(value)),
@@ -194,7 +195,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Applies what waits and binds tighter than `op` (everything up to the next parenthesis when there is none).
+    /// Reduces pending operators that bind more tightly than `op`; if `None`, all up to the enclosing parenthesis.
     fn complete(&mut self, mut value: ExprId, op: Option<BinaryOp>) -> Result<ExprId, Mistake> {
         loop {
             let waiting = match self.stack.last() {
@@ -248,7 +249,7 @@ impl Parser<'_> {
 
     fn close_call(&mut self, name: Token, args: Vec<ExprId>) -> Result<ExprId, Mistake> {
         let text = name.text(self.text);
-        // The words that are tokens of their own may be written in any case.
+        // Function names that are also keywords are case-insensitive.
         let function = match name.kind {
             Kind::Word(_) => Function::by_name(&text.to_ascii_lowercase()),
             _ => Function::by_name(text),
@@ -296,7 +297,7 @@ impl Parser<'_> {
         Ok(self.push(Expr::Aggregate(Box::new(aggregate)), span))
     }
 
-    /// A token that fits nowhere; inside of an aggregation's parentheses that is said too.
+    /// The error for an unexpected token, which mentions an enclosing aggregation if there is one.
     fn unexpected_here(&self, token: Token) -> Mistake {
         let inside = self.stack.iter().any(|frame| matches!(frame, Frame::Aggregate { .. }));
         self.unexpected(token, if inside { AGGREGATION } else { NOWHERE })

@@ -1,7 +1,16 @@
-//! Text to tree.
+//! Parses query text into an AST.
 //!
-//! *Invariants:* the first mistake in the text is the one reported, worded and placed as Prometheus does. Expressions are
-//! parsed with a stack of our own, so that no nesting can overflow the thread's; duration expressions recurse, but only
+//! *Terms:*
+//! - *frame*: an operator, parenthesis or call that awaits an operand;
+//! - *duration expression*: arithmetic in a range, subquery step or offset, such as `[5m + step()]`.
+//!
+//! *Flow:*
+//! 1. `expression` pulls tokens from the lexer, alternating between operands and operators.
+//! 2. It delegates to `selector`, `range`, `duration` and `modifiers`.
+//! 3. `check` validates the finished AST.
+//!
+//! *Invariants:* the first error in the text is reported, with Prometheus' message and position. Expressions are parsed
+//! with an explicit stack, so nesting cannot overflow the call stack. Duration expressions recurse, but at most
 //! [`DURATION_LIMIT`] deep.
 //!
 //! *Not here:* types (`check`), tokens (`lexer`), series descriptions of test scripts (`testkit`).
@@ -23,13 +32,13 @@ mod modifiers;
 mod range;
 mod selector;
 
-/// Most operands, signs and parentheses of one duration expression.
+/// Maximum number of operands, signs and parentheses in one duration expression.
 const DURATION_LIMIT: usize = 200;
 
-/// Most bytes that the compiled regular expressions of one text may take.
+/// Maximum total size of a query's compiled regular expressions.
 pub const PATTERN_BYTES: usize = 64 << 20;
 
-/// Bytes that are asked for at a time.
+/// Granularity of memory requests to `admit`.
 const STEP_BYTES: usize = 64 << 10;
 
 /// Parts of the language that Prometheus hides behind feature flags.
@@ -41,24 +50,24 @@ pub struct ParseOptions {
     pub extended_range_selectors: bool,
     /// `fill`, `fill_left`, `fill_right`.
     pub fill_modifiers: bool,
-    /// Regular expressions of any length: for what another node has accepted.
+    /// Allows regular expressions of any length, for queries that another cluster node has already accepted.
     pub long_patterns: bool,
 }
 
 impl ParseOptions {
-    /// The whole language, as clients may use it.
+    /// Enables all language features, but keeps the regex length limit for clients.
     pub fn all() -> Self {
         Self { experimental_functions: true, extended_range_selectors: true, fill_modifiers: true, ..Self::default() }
     }
 }
 
-/// Reads and checks a query.
+/// Parses and type-checks a query.
 pub fn parse(text: &str, options: ParseOptions) -> Result<Ast, ParseError> {
     parse_within(text, options, usize::MAX, &|_| true)
 }
 
-/// As [`parse`]; refuses a query whose tree takes more than `most` bytes while it is made. `admit` is asked for the bytes
-/// before they are taken, and ends it by saying no.
+/// Like [`parse`], but rejects a query that needs more than `max_bytes` during parsing. Memory is requested from
+/// `admit` before use, and parsing fails if it returns `false`.
 pub fn parse_within(
     text: &str,
     options: ParseOptions,
@@ -77,20 +86,20 @@ pub fn parse_within(
     }
 }
 
-/// Reads a metric selector (`match[]`): its matchers, that of the name last. They may all match nothing: who needs a
-/// non-empty matcher asks [`Matcher::matches_empty`].
+/// Parses a series selector (`match[]`) into matchers, with the name matcher last. They may all match the empty string;
+/// callers that need a non-empty matcher must check [`Matcher::matches_empty`].
 pub fn parse_selector(text: &str) -> Result<Vec<Matcher>, ParseError> {
     let mut parser = Parser::new(text, ParseOptions::all());
     parser.whole_selector().map_err(|mistake| ParseError::new(mistake, text))
 }
 
-/// Reads the metric at the start of a series description (`metric{a="b"} …`); returns its labels and where it ends.
+/// Parses the metric at the start of a series description (`metric{a="b"} …`); returns its labels and end offset.
 pub fn parse_metric(text: &str) -> Result<(Labels, usize), ParseError> {
     let mut parser = Parser::new(text, ParseOptions::all());
     parser.metric().map_err(|mistake| ParseError::new(mistake, text))
 }
 
-/// What a syntax error says about where it happened and what would have been right.
+/// The construct being parsed and the tokens expected, for syntax error messages.
 #[derive(Clone, Copy)]
 struct Context {
     place: &'static str,
@@ -109,11 +118,11 @@ struct Parser<'a> {
     duration_budget: usize,
     /// Bytes of compiled regular expressions.
     pattern_bytes: usize,
-    /// Bytes of what nodes hold.
+    /// Heap bytes owned by AST nodes.
     node_bytes: usize,
     most_bytes: usize,
     admit: &'a dyn Fn(usize) -> bool,
-    /// Bytes that `admit` said yes to.
+    /// Bytes granted by `admit`.
     admitted: usize,
 }
 
@@ -146,7 +155,7 @@ impl<'a> Parser<'a> {
     fn take(&mut self) -> Result<Token, Mistake> {
         let token = self.peek()?;
         if self.held_bytes() > self.most_bytes {
-            let message = format!("query is too large: so far it takes more than {} bytes", self.most_bytes);
+            let message = format!("query is too large: parsing it takes more than {} bytes", self.most_bytes);
             return Err(Mistake::new(token.span, message));
         }
         self.need(0, token.span)?;
@@ -164,7 +173,7 @@ impl<'a> Parser<'a> {
         if self.peek()?.kind == kind { self.take().map(Some) } else { Ok(None) }
     }
 
-    /// Takes a token of a kind, or says that the one that is there was not expected.
+    /// Consumes a token of the given kind, or fails with a syntax error.
     fn expect(&mut self, kind: Kind, context: Context) -> Result<Token, Mistake> {
         let token = self.peek()?;
         if token.kind == kind { self.take() } else { Err(self.unexpected(token, context)) }
@@ -181,7 +190,7 @@ impl<'a> Parser<'a> {
         Mistake::new(token.span, message)
     }
 
-    /// `+` (false) or `-` (true).
+    /// Consumes an optional sign; the flag is true for `-`.
     fn sign(&mut self) -> Result<Option<(bool, Span)>, Mistake> {
         let token = self.peek()?;
         Ok(match token.kind {
@@ -216,7 +225,7 @@ impl<'a> Parser<'a> {
         self.ast.push(expr, span)
     }
 
-    /// Makes sure that there is room for `more` bytes than the tree takes so far.
+    /// Reserves the AST's current size plus `more` bytes through `admit`.
     fn need(&mut self, more: usize, span: Span) -> Result<(), Mistake> {
         let missing = (self.held_bytes() + more).saturating_sub(self.admitted);
         if missing == 0 {
@@ -224,13 +233,13 @@ impl<'a> Parser<'a> {
         }
         let step = missing.next_multiple_of(STEP_BYTES);
         if !(self.admit)(step) {
-            return Err(Mistake::new(span, "there is no room for the query".to_owned()));
+            return Err(Mistake::new(span, "not enough memory to parse the query".to_owned()));
         }
         self.admitted += step;
         Ok(())
     }
 
-    /// Bytes of the tree, and of what is open. A list that grows is there twice for a moment.
+    /// Size of the AST and the parser stack. Vectors count three times, because growing briefly needs both buffers.
     fn held_bytes(&self) -> usize {
         let lists = size_of::<Node>() * self.ast.nodes.len() + size_of::<expression::Frame>() * self.stack.len();
         self.node_bytes + 3 * lists

@@ -1,4 +1,4 @@
-//! What stands between an operator and its right operand, and lists of labels.
+//! Binary operator modifiers and label lists.
 //!
 //! *Invariants:* the order is `bool`, `on`/`ignoring`, `group_left`/`group_right`, `fill…`; `group_…` needs `on` or
 //! `ignoring`.
@@ -20,7 +20,7 @@ const SEPARATOR: Context = Context { place: "grouping opts", expected: "\",\" or
 const NOWHERE: Context = Context { place: "", expected: "" };
 
 impl Parser<'_> {
-    /// Everything between the operator and the right operand; whether `bool` is there.
+    /// Parses the modifiers between an operator and its right operand; the flag is set for `bool`.
     pub(super) fn binary_modifiers(&mut self) -> Result<(bool, Matching), Mistake> {
         let mut matching = Matching::default();
         let return_bool = self.take_if(Kind::Word(Keyword::Bool))?.is_some();

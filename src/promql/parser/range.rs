@@ -1,4 +1,4 @@
-//! What follows a selector or subquery: ranges, `offset`, `@`, `anchored`, `smoothed`.
+//! Postfix syntax of selectors and subqueries: ranges, `offset`, `@`, `anchored`, `smoothed`.
 //!
 //! *Invariants:* `offset` and `@` come after the range, each at most once.
 //!
@@ -20,7 +20,7 @@ const OFFSET: Context = Context { place: "offset", expected: "number, duration, 
 const AT: Context = Context { place: "@", expected: "timestamp" };
 
 impl Parser<'_> {
-    /// `[range]`, `[range:]` or `[range:step]` behind `operand`.
+    /// Parses `[range]`, `[range:]` or `[range:step]` after `operand`.
     pub(super) fn range(&mut self, operand: ExprId) -> Result<ExprId, Mistake> {
         let open = self.take()?;
         let (range_ms, range_expr) = self.positive_duration(RANGE)?;
@@ -155,7 +155,7 @@ impl Parser<'_> {
         self.ast.nodes[id.0 as usize].span.end = self.last_closing;
     }
 
-    /// A duration that must be positive where that can be seen: milliseconds, or an expression to fold later.
+    /// Parses a positive literal into milliseconds, or returns an expression to be folded and checked later.
     fn positive_duration(&mut self, context: Context) -> Result<(i64, Option<ExprId>), Mistake> {
         let id = self.duration(context)?;
         match self.ast.expr(id) {

@@ -1,8 +1,8 @@
-//! Vector selectors, and metrics given by their labels.
+//! Vector selectors and literal label sets.
 //!
-//! *Invariants:* a name in front of the braces becomes the last matcher.
+//! *Invariants:* a name before the braces becomes the last matcher.
 //!
-//! *Not here:* whether a selector selects too much (`promql::check`).
+//! *Not here:* rejecting selectors that match everything (`promql::check`).
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const SET_SEPARATOR: Context = Context { place: SET, expected: "\",\" or \"}\"" 
 const NOWHERE: Context = Context { place: "", expected: "" };
 
 impl Parser<'_> {
-    /// The selector that begins with `name` (already taken) or with a brace.
+    /// Parses a selector that starts with `name` (already consumed) or with a brace.
     pub(super) fn vector_selector(&mut self, name: Option<Token>) -> Result<ExprId, Mistake> {
         let start = name.map_or(self.peek()?.span, |token| token.span);
         let mut span = start;
@@ -50,7 +50,7 @@ impl Parser<'_> {
         Ok(self.push(Expr::Vector(Box::new(selector)), span))
     }
 
-    /// A selector and nothing else.
+    /// Parses the entire input as one selector.
     pub(super) fn whole_selector(&mut self) -> Result<Vec<Matcher>, Mistake> {
         let token = self.peek()?;
         let name = match token.kind {
@@ -111,12 +111,12 @@ impl Parser<'_> {
         self.pattern_bytes += matcher.pattern_bytes();
         if self.pattern_bytes > PATTERN_BYTES {
             let limit = PATTERN_BYTES;
-            return Err(Mistake::new(span, format!("regular expressions so far take more than {limit} bytes")));
+            return Err(Mistake::new(span, format!("compiled regular expressions take more than {limit} bytes")));
         }
         Ok(matcher)
     }
 
-    /// A metric given by its labels; returns where it ends.
+    /// Parses a metric name and label set; also returns the end offset.
     pub(super) fn metric(&mut self) -> Result<(Labels, usize), Mistake> {
         let mut labels = LabelsBuilder::new();
         let token = self.peek()?;
@@ -124,7 +124,7 @@ impl Parser<'_> {
         if token.kind.is_metric_name() {
             self.take()?;
             end = token.span.end as usize;
-            // Behind a name without braces values follow, which are not tokens of the language.
+            // Without braces, sample values follow the name. They are not PromQL tokens, so do not scan them.
             if !self.text[end..].trim_start_matches([' ', '\t']).starts_with('{') {
                 return Ok((labels.set(METRIC_NAME, token.text(self.text)).build(), end));
             }

@@ -1,4 +1,4 @@
-//! Upstream cases, depth, and trees that print back.
+//! Parser tests: upstream cases, deep nesting and print round trips.
 
 use proptest::prelude::*;
 use serde_json::Value;
@@ -10,7 +10,7 @@ fn cases(file: &str) -> Vec<Value> {
     let Some(dir) = shared() else { return Vec::new() };
     let text = std::fs::read_to_string(dir.join("promql/testdata").join(file)).unwrap();
     let cases: Vec<Value> = serde_json::from_str(&text).unwrap();
-    assert!(cases.len() > 50, "{file} is cut short");
+    assert!(cases.len() > 50, "{file} is truncated");
     cases
 }
 
@@ -39,7 +39,7 @@ fn answers_every_case_of_prometheus() {
         };
         if !right {
             let input: String = input.chars().take(200).collect();
-            wrong.push(format!("{input:?}: {:?}, wanted {:?}", got.map(|_| ()), wanted));
+            wrong.push(format!("{input:?}: {:?}, expected {:?}", got.map(|_| ()), wanted));
         }
     }
     assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), wrong.join("\n"));
@@ -62,7 +62,7 @@ fn every_query_of_the_corpus_parses_and_prints_back() {
             let place = format!("{}:{}", path.display(), at + 1);
             match parse(query, ParseOptions::all()) {
                 Ok(ast) => prints_back(&ast, &place),
-                // Some queries are wrong on purpose.
+                // Some queries are deliberately invalid.
                 Err(e) => {
                     let fails = line.starts_with("eval_fail")
                         || lines[at + 1..]
@@ -92,7 +92,7 @@ fn query_of(line: &str) -> Option<&str> {
 }
 
 fn prints_back(ast: &Ast, place: &str) {
-    // Matchers are printed in order of their text.
+    // The printer sorts matchers by their text.
     let mut ast = ast.clone();
     for node in &mut ast.nodes {
         if let Expr::Vector(selector) = &mut node.expr {
@@ -206,7 +206,7 @@ fn selectors_and_metrics_stand_alone() {
     assert_eq!(metric("m{a}").unwrap_err(), "unexpected \"}\" in label set, expected \"=\"");
 }
 
-/// Expressions that are right by construction, types included.
+/// Generates valid, well-typed vector expressions.
 fn vectors() -> impl Strategy<Value = String> {
     let selector = prop::sample::select(vec![
         "up",
@@ -285,7 +285,7 @@ fn a_tree_that_grows_too_large_is_refused_where_that_is_known() {
     let ast = parse(&text, ParseOptions::all()).unwrap();
     assert!(super::parse_within(&text, ParseOptions::all(), 4 * ast.heap_bytes(), &|_| true).is_ok());
     let refused = super::parse_within(&text, ParseOptions::all(), 100_000, &|_| true).unwrap_err();
-    assert_eq!(refused.message, "query is too large: so far it takes more than 100000 bytes");
+    assert_eq!(refused.message, "query is too large: parsing it takes more than 100000 bytes");
     assert!((200..2000).contains(&refused.span.start), "{}", refused.span.start);
     let open = "(".repeat(1_000_000);
     assert!(
@@ -298,7 +298,7 @@ fn compiled_patterns_of_a_text_are_bounded_together() {
     let pattern = |i| format!("a=~\"[\\\\pL{i}]{{40}}\"");
     let all: Vec<String> = (0..100).map(pattern).collect();
     let refused = parse(&format!("{{{}}}", all.join(",")), ParseOptions::all()).unwrap_err();
-    assert_eq!(refused.message, "regular expressions so far take more than 67108864 bytes");
+    assert_eq!(refused.message, "compiled regular expressions take more than 67108864 bytes");
 }
 
 #[test]
@@ -316,13 +316,13 @@ fn a_text_asks_for_room_before_it_takes_it() {
     let pattern = format!("m{{a=~\"{}\"}}", "x?".repeat(4000));
     let (parsed, bytes) = asked(&pattern, usize::MAX);
     assert!(parsed.is_ok() && bytes > 100 * pattern.len(), "{parsed:?} {bytes}");
-    assert!(asked(&pattern, bytes - 1).0.unwrap_err().contains("no room"));
+    assert!(asked(&pattern, bytes - 1).0.unwrap_err().contains("not enough memory"));
     assert!(asked("m{a=~\"x\"}", usize::MAX).1 < 128 << 10);
     let list = format!("m{{a=~\"{}\"}}", "x|".repeat(4000));
     assert!(asked(&list, usize::MAX).1 < bytes / 4, "a list is cheap");
     let sum = format!("1{}", "+1".repeat(10_000));
     assert!(asked(&sum, usize::MAX).1 > 1 << 20, "nodes count too");
-    // Only another node may send what is too long.
+    // Over-long patterns are accepted only from other cluster nodes.
     let long = format!("m{{a=~\"{}\"}}", "x".repeat(2 << 20));
     assert!(message(&long).contains("too long: at most 262144 are allowed, or 1048576 for a list"));
     assert!(parse(&long, ParseOptions { long_patterns: true, ..ParseOptions::all() }).is_ok());

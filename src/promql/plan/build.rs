@@ -1,8 +1,8 @@
-//! Tree to plan.
+//! Builds a plan from an AST.
 //!
-//! *Invariants:* an explicit stack takes the place of recursion: a query of any depth is planned.
+//! *Invariants:* an explicit stack replaces recursion, so a query of any depth can be planned.
 //!
-//! *Not here:* duration arithmetic (`duration`), type checks (`check`): both are done before.
+//! *Not here:* duration arithmetic (`duration`) and type checks (`check`), which both run earlier.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -20,12 +20,12 @@ use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectRequest;
 use crate::promql::value_type::ValueType;
 
-/// The info metric used where none is named.
+/// The default info metric.
 const TARGET_INFO: &str = "target_info";
-/// What names of info metrics look like.
+/// Regex for the names of info metrics.
 const INFO_METRICS: &str = ".+_info";
 
-/// Plans a checked tree whose duration expressions are folded, for the steps of `grid`.
+/// Plans a checked AST for the steps of `grid`. Duration expressions must already be folded.
 pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     let mut builder = Builder {
         ast,
@@ -63,22 +63,22 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     };
     mark_streamed(&mut plan);
     totals::mark(&mut plan);
-    // Equal parts that read nothing cost less than finding them.
+    // Common subexpressions that read no series are cheaper to evaluate than to detect.
     if options.share && is_repeated {
         share::share(&mut plan);
     }
     plan
 }
 
-/// A request as what makes it differ from others: conditions (a pattern is its text) and range.
+/// Deduplication key of a storage request: its matchers (regexes compared as text) and time range.
 type Asked = (Vec<(Arc<str>, MatchOp, Arc<str>)>, TimeRange);
 
 enum Task {
-    /// Plan a node and what is below it.
+    /// Plan an expression and its children.
     Visit(ExprId, StepGrid),
-    /// All inputs are planned: make the node.
+    /// Create the node; its inputs are already planned.
     Build(ExprId, StepGrid),
-    /// Repeat the node planned last.
+    /// Wrap the most recent node in `Op::Repeat`.
     Repeat(StepGrid),
 }
 
@@ -89,9 +89,9 @@ struct Builder<'a> {
     invariance: Vec<Invariance>,
     nodes: Vec<PlanNode>,
     requests: Vec<SelectRequest>,
-    /// Where each request stands in `requests`.
+    /// Index of each request in `requests`.
     asked: HashMap<Asked, usize>,
-    /// Whether something is asked for at more than one place.
+    /// Whether any request occurs more than once.
     is_repeated: bool,
     tasks: Vec<Task>,
     built: Vec<NodeId>,
@@ -114,7 +114,7 @@ impl Builder<'_> {
         id.unwrap_or(NodeId(0))
     }
 
-    /// Schedules a node; `once` makes it be evaluated on the first step only.
+    /// Schedules an expression. If `once`, it is evaluated at the first step only and then repeated.
     fn visit_maybe_once(&mut self, id: ExprId, grid: StepGrid, once: bool) {
         if once && grid.start < grid.end {
             self.tasks.push(Task::Repeat(grid));
@@ -193,7 +193,7 @@ impl Builder<'_> {
         }
         let whole = self.of(id).invariant;
         self.tasks.push(Task::Build(id, grid));
-        // The second argument of `info` is not evaluated: it says which info series are wanted.
+        // The second argument of `info` is not evaluated; it only selects the info series.
         let args = if call.function.id == FunctionName::Info { &call.args[..1] } else { &call.args[..] };
         for arg in args.iter().rev() {
             let arg = ast.unwrap_parens(*arg);
@@ -210,7 +210,7 @@ impl Builder<'_> {
         self.visit_maybe_once(sub.expr, inner, self.of(sub.expr).invariant);
     }
 
-    /// Inner steps: the multiples of the step inside of the windows of all outer ones.
+    /// A subquery's steps: the multiples of its step within the range spanned by all outer windows.
     fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step.max(1) };
         let (first, last) = self.ends(&sub.shift, grid);
@@ -218,7 +218,7 @@ impl Builder<'_> {
         StepGrid { start: before.div_euclid(step).saturating_add(1).saturating_mul(step), end: last, step }
     }
 
-    /// The times of the first and last step as a selector sees them.
+    /// The times of the first and last step, after applying `@` and `offset`.
     fn ends(&self, shift: &Shift, grid: StepGrid) -> (i64, i64) {
         let last = if grid.is_empty() { grid.end } else { grid.at(grid.len() - 1) };
         let seen = |t: i64| self.at(shift).unwrap_or(t).saturating_sub(shift.offset_ms);
@@ -237,7 +237,7 @@ impl Builder<'_> {
         Windows { grid, offset: shift.offset_ms, range, at: self.at(shift), before: 0, after: 0 }
     }
 
-    /// Asks storage for what `windows` cover, or the newest sample of each.
+    /// Registers a storage request for the samples in `windows` (only the last of each if `newest`); returns its index.
     fn request(&mut self, matchers: &[Matcher], shift: &Shift, windows: &Windows, newest: bool) -> usize {
         let (first, last) = self.ends(shift, windows.grid);
         let start = first.saturating_sub(windows.range).saturating_sub(windows.before).saturating_add(1);
@@ -247,7 +247,7 @@ impl Builder<'_> {
         }
         let length = windows.before.saturating_add(windows.range).saturating_add(windows.after);
         let glances = Glances { end: first.saturating_add(windows.after), every: windows.grid.step, length, newest };
-        // Windows that touch each other leave nothing out.
+        // Adjacent or overlapping windows leave no samples to skip.
         let glances = (newest || length < windows.grid.step).then_some(glances);
         let conditions = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
@@ -335,7 +335,7 @@ impl Builder<'_> {
         self.push(op, grid, span);
     }
 
-    /// Info series are looked up when and where the first selector of the vector looks.
+    /// Plans `info`. Info series are selected with the `@` and `offset` of the vector's first selector.
     fn assemble_info(&mut self, args: &[ExprId], grid: StepGrid) -> Op {
         let (ast, input) = (self.ast, self.pop());
         let shift = first_shift(ast, args[0]);
@@ -346,7 +346,7 @@ impl Builder<'_> {
         if names.peek().is_none() {
             wanted.push(Matcher::equal(METRIC_NAME, TARGET_INFO));
         } else if names.all(|m| m.op.is_negative()) {
-            // Conditions that only exclude leave the other info metrics, not all metrics there are.
+            // If all name matchers are negative, select the remaining info metrics rather than all metrics.
             wanted.extend(Matcher::new(METRIC_NAME, MatchOp::Regex, INFO_METRICS));
         }
         let windows = self.windows(&shift, grid, self.options.lookback);
@@ -388,7 +388,7 @@ impl Builder<'_> {
     }
 }
 
-/// What the first selector below a node sees of a step: its own shift on top of those of the subqueries around it.
+/// The effective shift of the first selector under a node: its own combined with those of enclosing subqueries.
 fn first_shift(ast: &Ast, id: ExprId) -> Shift {
     let within = |outer: Shift, inner: &Shift| match inner.at {
         Some(_) => *inner,
@@ -420,7 +420,7 @@ fn binary_op(ast: &Ast, b: &Binary, lhs: NodeId, rhs: NodeId) -> Op {
     }
 }
 
-/// The labels a selector allows one value only; a label with two conditions is left out, as Prometheus always did.
+/// The labels that a selector pins to one value. As in Prometheus, a label with a further matcher is omitted.
 fn pinned_labels(matchers: &[Matcher]) -> Labels {
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();
@@ -435,7 +435,7 @@ fn pinned_labels(matchers: &[Matcher]) -> Labels {
     builder.build()
 }
 
-/// Marks the vectors that are used series by series.
+/// Marks the nodes that are streamed to their consumer one series at a time.
 fn mark_streamed(plan: &mut Plan) {
     for i in 0..plan.nodes.len() {
         let input = match &plan.nodes[i].op {
@@ -453,7 +453,7 @@ fn mark_streamed(plan: &mut Plan) {
     }
 }
 
-/// Whether an aggregation takes series one by one and keeps none.
+/// Whether an aggregation consumes series one at a time without retaining them.
 fn is_streaming(op: AggregateOp) -> bool {
     use AggregateOp as A;
     matches!(op, A::Sum | A::Avg | A::Min | A::Max | A::Count | A::Group | A::Stddev | A::Stdvar)

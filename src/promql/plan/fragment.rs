@@ -1,22 +1,22 @@
-//! Parts of a plan that can be computed from some of the series, and merged.
+//! Fragments: aggregations that can be evaluated over subsets of the series and then merged.
 //!
-//! *Invariants:* nothing of the storage but the series of one request goes into a fragment, each series on its own, and none
-//! of its nodes is used by anything else but the aggregation at its end.
+//! *Invariants:* a fragment reads exactly one storage request and processes each series independently. Its nodes feed
+//! only its final aggregation.
 //!
-//! *Not here:* who computes them (`query::distribute`), what they come to (`exec::partial`).
+//! *Not here:* assigning fragments to cluster nodes (`query::distribute`), their results (`exec::partial`).
 
 use std::collections::HashSet;
 
 use super::{NodeId, Op, Plan, RangeInput};
 
-/// An aggregation of what is done to the series of one request.
+/// An aggregation over a pipeline that reads one storage request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fragment {
-    /// First of the nodes below the aggregation.
+    /// First node of the aggregation's subtree.
     pub begin: NodeId,
-    /// The aggregation.
+    /// The aggregation node.
     pub node: NodeId,
-    /// Index into [`Plan::requests`]: nobody else reads it.
+    /// Index into [`Plan::requests`]. Only fragments read this request.
     pub request: usize,
 }
 
@@ -29,7 +29,7 @@ impl Plan {
         for (at, node) in (0u32..).zip(&self.nodes) {
             let mut begin = at;
             node.op.inputs(|input, _| begin = begin.min(begins[input.0 as usize]));
-            // What it stands for is elsewhere.
+            // The subtree that `Op::Same` refers to lies elsewhere in the plan.
             begins.push(if matches!(node.op, Op::Same(_)) { at } else { begin });
             if let Op::Aggregate { op, input, param: None, .. } = &node.op
                 && op.merges()
@@ -39,7 +39,7 @@ impl Plan {
                 found.push(Fragment { begin: NodeId(begin), node: NodeId(at), request });
             }
         }
-        // What somebody else reads, too, has to be here as a whole anyway.
+        // A request that is also read outside fragments must be fetched in full anyway.
         let mut uses = vec![0; self.requests.len()];
         self.nodes.iter().filter_map(|node| node.op.request()).for_each(|request| uses[request] += 1);
         found.iter().for_each(|fragment| uses[fragment.request] -= 1);
@@ -47,7 +47,7 @@ impl Plan {
         found
     }
 
-    /// The leaf of the pipeline that ends in a node, and its request, if series of the storage are streamed through it.
+    /// Returns the leaf and request of the pipeline that ends at `input`, if that pipeline streams stored series.
     fn leaf(&self, input: NodeId) -> Option<(NodeId, usize)> {
         let mut at = input;
         while self.node(at).streamed {
@@ -63,8 +63,7 @@ impl Plan {
         None
     }
 
-    /// Whether a node below an aggregation is part of its pipeline, which begins with `leaf`, or a scalar that needs no
-    /// storage.
+    /// Whether node `id` belongs to the pipeline that starts at `leaf`, or is a scalar that needs no storage.
     fn is_own(&self, id: NodeId, leaf: NodeId) -> bool {
         let node = self.node(id);
         match &node.op {
@@ -85,7 +84,7 @@ mod tests {
     use crate::model::StepGrid;
     use crate::promql::{ParseOptions, parse};
 
-    /// Texts of the fragments of a query.
+    /// The source text of each fragment of a query.
     fn fragments(query: &str) -> Vec<&str> {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let times = Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 });

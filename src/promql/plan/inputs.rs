@@ -1,8 +1,9 @@
-//! Which nodes an operation takes values from.
+//! Enumerates the inputs of plan operations.
 //!
-//! *Invariants:* written down once, for reading and for changing. A new operation does not compile without its inputs.
+//! *Invariants:* one macro serves both shared and mutable access. Its match is exhaustive, so a new operation must list
+//! its inputs to compile.
 //!
-//! *Not here:* what operations do with them (`exec`).
+//! *Not here:* evaluation (`exec`).
 
 use super::{NodeId, Op, RangeInput, RangeVector};
 
@@ -48,7 +49,7 @@ impl Op {
         each_input!(self, iter, each);
     }
 
-    /// Calls `each` with every input, which may be changed.
+    /// Calls `each` with a mutable reference to every input.
     pub(super) fn inputs_mut(&mut self, mut each: impl FnMut(&mut NodeId)) {
         let mut each = |input: &mut NodeId, _: bool| each(input);
         each_input!(self, iter_mut, each);

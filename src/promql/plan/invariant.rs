@@ -1,20 +1,20 @@
-//! Which parts of a query have the same value on every step.
+//! Finds step-invariant subexpressions, which have the same value at every step.
 //!
-//! *Invariants:* the rules are those of Prometheus' `PreprocessExpr`: a part wrapped there is repeated here. An exception
-//! are aggregations: the parameter may differ from step to step where the aggregated vector does not, which Prometheus
-//! overlooks.
+//! *Invariants:* the rules follow Prometheus' `PreprocessExpr`: expressions it wraps become `Op::Repeat` here.
+//! Aggregations are the exception: Prometheus overlooks that the parameter can vary by step when the vector does not.
 //!
-//! *Not here:* what is done with it (`build`).
+//! *Not here:* hoisting these subexpressions (`build`).
 
 use crate::promql::ast::{Ast, Expr, ExprId};
 use crate::promql::signature::FunctionName;
 
-/// What is known of one expression.
+/// The analysis result for one expression.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Invariance {
     /// The same value on every step.
     pub invariant: bool,
-    /// Worth evaluating once (not so literals, and range vectors, which are evaluated by their function).
+    /// Worth evaluating once and repeating. False for literals, and for range selectors, which their function
+    /// evaluates.
     pub hoist: bool,
 }
 

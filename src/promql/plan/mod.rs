@@ -1,12 +1,26 @@
-//! The logical plan of a query: what is computed on which steps, with everything about time resolved.
+//! The logical plan of a query: a list of operations and their steps, with all times resolved.
 //!
-//! *Invariants:* a node stands after its inputs, so that evaluating `nodes` in order needs no recursion, and is the input
-//! of at most one other that is no [`Op::Same`]. The nodes below a node are those right before it. No request is asked
-//! twice, and of equal parts only the first is evaluated. `start()`, `end()`, `range()`, `step()`, `@` and offsets are gone: windows say absolute times.
-//! What does not depend on the step is evaluated on one step and repeated by [`Op::Repeat`].
-//! No label set of stored data is part of a plan.
+//! *Terms:*
+//! - *node*: one operation of the plan;
+//! - *request*: the matchers and time range that a selector fetches from storage;
+//! - *streamed*: computed one series at a time by its consumer, and never materialised;
+//! - *fragment*: an aggregation that other cluster nodes can evaluate over their own series.
 //!
-//! *Not here:* how a node is computed (`exec`), what runs on which node (`query::distribute`).
+//! *Flow:*
+//! 1. `invariant` finds step-invariant subexpressions.
+//! 2. `build` emits nodes and requests, and marks streamed nodes.
+//! 3. `totals` marks selectors that need no histogram buckets.
+//! 4. `share` eliminates common subexpressions.
+//!
+//! *Invariants:*
+//! - Nodes are in post-order: each subtree is contiguous and ends with its root, so evaluation needs no recursion.
+//! - A node has at most one consumer other than [`Op::Same`].
+//! - Requests are deduplicated, and only the first of several equal subexpressions is evaluated.
+//! - `start()`, `end()`, `range()`, `step()`, `@` and offsets are resolved, so windows yield absolute times.
+//! - Step-invariant subexpressions are evaluated at one step and repeated by [`Op::Repeat`].
+//! - A plan contains no label sets of stored series.
+//!
+//! *Not here:* evaluation (`exec`), distribution across the cluster (`query::distribute`).
 
 mod build;
 mod fragment;
@@ -29,78 +43,75 @@ use crate::model::{Labels, Matcher, StepGrid};
 pub use build::build;
 pub use fragment::Fragment;
 
-/// A node of a [`Plan`].
+/// Index of a node in a [`Plan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId(pub u32);
 
-/// What has to be known to plan a query.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PlanOptions {
-    /// How old the newest sample of a series may be to count as present, milliseconds.
+    /// Maximum age of a sample that an instant selector returns, in milliseconds.
     pub lookback: i64,
-    /// Step of subqueries that name none, milliseconds.
+    /// Default subquery step, in milliseconds.
     pub subquery_step: i64,
-    /// Equal parts are evaluated once.
+    /// Whether common subexpressions are evaluated only once.
     pub share: bool,
 }
 
 /// A planned query.
 #[derive(Debug, Clone)]
 pub struct Plan {
-    /// Inputs before what uses them.
+    /// Inputs precede their consumers.
     pub nodes: Vec<PlanNode>,
-    /// The node whose value is the answer.
+    /// The node whose value is the query result.
     pub root: NodeId,
-    /// Type of the answer.
+    /// Type of the query result.
     pub value_type: ValueType,
     /// Steps of the query.
     pub grid: StepGrid,
-    /// What is asked of storage, each thing once; nodes refer to it by index.
+    /// Deduplicated storage requests; nodes refer to them by index.
     pub requests: Vec<SelectRequest>,
-    /// Nodes that [`Op::Same`] refers to, by `begin`, the larger part first.
+    /// The targets of [`Op::Same`], sorted by `begin`, larger subtrees first.
     pub shared: Vec<Shared>,
     /// The query's text: spans point into it.
     pub text: Arc<str>,
 }
 
-/// One operation.
+/// One operation of a plan.
 #[derive(Debug, Clone)]
 pub struct PlanNode {
-    /// What is done.
     pub op: Op,
-    /// The steps it is done on.
+    /// The steps at which the node is evaluated.
     pub grid: StepGrid,
-    /// Its place in the text.
     pub span: Span,
-    /// Computed series by series inside of the node that uses it, never held as a whole.
+    /// Computed one series at a time by its consumer, and never materialised.
     pub streamed: bool,
 }
 
 /// A node whose value is used more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shared {
-    /// First of the nodes below it.
+    /// First node of the subtree.
     pub begin: NodeId,
-    /// The node.
+    /// The node whose value is reused.
     pub root: NodeId,
-    /// How often its value is used again.
+    /// Number of uses after the first.
     pub again: u32,
 }
 
-/// What a selector yields for each step.
+/// The value a selector yields at each step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pick {
     /// The newest sample within the lookback.
     Value,
-    /// The timestamp of that sample, seconds (`timestamp(selector)`).
+    /// The timestamp of that sample in seconds (`timestamp(selector)`).
     Timestamp,
-    /// The start timestamp of that sample, seconds (`start_timestamp(selector)`).
+    /// The start timestamp of that sample in seconds (`start_timestamp(selector)`).
     StartTimestamp,
-    /// As `Timestamp`, but a histogram stays one: info metrics must not have any.
+    /// Like `Timestamp`, but histograms pass through so that `info` can reject them.
     InfoTimestamp,
-    /// A value on the line between the neighbours (`smoothed`).
+    /// Linear interpolation between the surrounding samples (`smoothed`).
     Smoothed,
-    /// As `Value`, but of a histogram only count and sum are wanted.
+    /// Like `Value`, but histograms keep only their count and sum.
     Totals,
 }
 
@@ -116,30 +127,23 @@ pub enum RangeInput {
 /// A range vector: samples and the windows over them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RangeVector {
-    /// Samples.
     pub input: RangeInput,
-    /// Windows.
     pub windows: Windows,
-    /// `anchored`.
     pub anchored: bool,
-    /// `smoothed`.
     pub smoothed: bool,
-    /// Of histograms only count and sum are wanted.
+    /// Only the count and sum of histograms are needed.
     pub totals: bool,
-    /// Its place in the text.
     pub span: Span,
-    /// Labels of `absent_over_time`: those the selector pins to one value.
+    /// Output labels of `absent_over_time`: the labels that the selector pins to one value.
     pub absent: Labels,
 }
 
 /// An operation on the values of other nodes.
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// A scalar.
     Number(f64),
-    /// A string.
     String(Box<[u8]>),
-    /// `time()`: the step, seconds.
+    /// `time()`: the step's time in seconds.
     Time,
     /// Instant vector selector; `windows.range` is the lookback.
     Select {
@@ -147,67 +151,50 @@ pub enum Op {
         request: usize,
         /// Steps and lookback.
         windows: Windows,
-        /// What is taken of the sample.
         pick: Pick,
     },
-    /// A range vector as the answer of an instant query.
+    /// A range vector as the result of an instant query.
     Matrix(RangeVector),
     /// A function of a range vector.
     RangeCall {
-        /// Which.
         function: FunctionName,
-        /// Its range vector.
         range: RangeVector,
-        /// Its scalars in order.
+        /// The scalar arguments, in call order.
         params: Vec<NodeId>,
     },
-    /// The value of a node with one step, on every step.
+    /// Repeats the value of a single-step node at every step.
     Repeat(NodeId),
-    /// The value of an earlier node that stands for the same expression at another place of the text; what that node and
-    /// those below it had to say is said again about this place.
+    /// Reuses the value of an earlier occurrence of the same subexpression, and replays its annotations at this span.
     Same(NodeId),
-    /// `-v`.
+    /// Unary minus on a vector.
     Negate(NodeId),
     /// An operator on two scalars.
     ScalarBinary {
-        /// Operator.
         op: BinaryOp,
-        /// Left operand.
         lhs: NodeId,
-        /// Right operand.
         rhs: NodeId,
     },
     /// An operator on a vector and a scalar.
     VectorScalar {
-        /// Operator.
         op: BinaryOp,
-        /// The vector.
         vector: NodeId,
-        /// The scalar.
         scalar: NodeId,
         /// The scalar is the left operand.
         scalar_left: bool,
-        /// `bool`.
+        /// The `bool` modifier.
         return_bool: bool,
     },
     /// An operator on two vectors, set operators included.
     VectorBinary {
-        /// Operator.
         op: BinaryOp,
-        /// Left operand.
         lhs: NodeId,
-        /// Right operand.
         rhs: NodeId,
-        /// `bool`.
+        /// The `bool` modifier.
         return_bool: bool,
-        /// How series are paired.
         matching: Matching,
     },
-    /// An aggregation.
     Aggregate {
-        /// Operator.
         op: AggregateOp,
-        /// What is aggregated.
         input: NodeId,
         /// Parameter (a string for `count_values`).
         param: Option<NodeId>,
@@ -218,41 +205,35 @@ pub enum Op {
     },
     /// `absent(v)`.
     Absent {
-        /// The vector.
         input: NodeId,
         /// Labels the selector pins to one value.
         labels: Labels,
     },
     /// `info(v, selector)`.
     Info {
-        /// The vector.
         input: NodeId,
-        /// Info series: the timestamps of their samples.
+        /// Selects the info series, with sample timestamps as values.
         info: NodeId,
-        /// The selector's conditions.
+        /// Matchers of the second argument.
         matchers: Vec<Matcher>,
     },
     /// Any other function.
     Call {
-        /// Which.
         function: FunctionName,
-        /// Arguments in order.
         args: Vec<NodeId>,
     },
 }
 
 impl Plan {
-    /// A node.
     pub fn node(&self, id: NodeId) -> &PlanNode {
         &self.nodes[id.0 as usize]
     }
 
-    /// Place of a node in the text.
     pub fn span(&self, id: NodeId) -> Span {
         self.node(id).span
     }
 
-    /// Heap bytes held, besides what it shares with the tree.
+    /// Heap bytes held, excluding data shared with the AST.
     pub fn heap_bytes(&self) -> usize {
         let matchers: usize = self.requests.iter().map(|r| size_of_val(&*r.matchers)).sum();
         size_of::<PlanNode>() * self.nodes.capacity() + size_of::<SelectRequest>() * self.requests.capacity() + matchers
@@ -265,7 +246,7 @@ impl Plan {
 }
 
 impl Op {
-    /// The vector this operation turns series by series into another, if it does nothing else.
+    /// Returns the input vector if this operation only transforms each of its series independently.
     pub fn streams(&self) -> Option<NodeId> {
         match self {
             Self::Negate(input) | Self::VectorScalar { vector: input, .. } => Some(*input),
@@ -275,7 +256,7 @@ impl Op {
     }
 }
 
-/// Whether a function turns each series of its first argument into one, each sample on its own.
+/// Whether a function maps each sample of its first argument independently.
 fn is_series_wise(function: FunctionName) -> bool {
     use super::functions::{math, time};
     use FunctionName as F;

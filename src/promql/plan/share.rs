@@ -1,13 +1,14 @@
-//! Equal parts of a plan: found, and evaluated once.
+//! Common subexpression elimination.
 //!
-//! *Invariants:* two nodes are equal if operation, steps, inputs and the places of everything below relative to their own
-//! are: then their values are the same bit for bit, and what they have to say differs in position only. A node is shared
-//! only where all that stands below it is computed into a value anyway: series that are streamed into an aggregation are
-//! not kept just to be used again. Linear in the size of the plan.
+//! *Invariants:*
+//! - Two nodes are equal if they have the same operation, steps, inputs and relative spans throughout their subtrees.
+//!   Their values are then bit-identical, and their annotations differ only in position.
+//! - Only nodes that are materialised anyway are shared; streamed series are never retained just for reuse.
+//! - The pass is linear in the size of the plan.
 //!
-//! *Not here:* requests to storage, which are never asked twice (`build`), values and annotations (`exec::shared`).
+//! *Not here:* deduplication of storage requests (`build`), reuse of values and annotations (`exec::shared`).
 //!
-//! Kept apart on purpose: plans whose samples are counted (`stats`), where Prometheus counts each place.
+//! The pass is skipped when samples are counted (`stats`), because Prometheus counts every occurrence.
 
 use std::collections::HashMap;
 
@@ -17,10 +18,10 @@ use crate::promql::ast::Matching;
 use crate::promql::functions::window::Windows;
 use crate::promql::position::Span;
 
-/// Puts [`Op::Same`] in the place of every part that an earlier one is equal to.
+/// Replaces every subtree that equals an earlier one with [`Op::Same`].
 pub(super) fn share(plan: &mut Plan) {
     let mut sharing = Sharing { nodes: Vec::with_capacity(plan.nodes.len()), ..Sharing::default() };
-    // Where nodes went.
+    // Maps old node ids to new ones.
     let mut moved: Vec<NodeId> = Vec::with_capacity(plan.nodes.len());
     for mut node in std::mem::take(&mut plan.nodes) {
         node.op.inputs_mut(|input| *input = moved[input.0 as usize]);
@@ -34,10 +35,10 @@ pub(super) fn share(plan: &mut Plan) {
 #[derive(Default)]
 struct Sharing {
     nodes: Vec<PlanNode>,
-    /// Of each node: where the part it is the root of begins, and what it is equal to.
+    /// The subtree start and equivalence class of each node.
     parts: Vec<Part>,
     classes: HashMap<Box<[u8]>, u32>,
-    /// The first node of each class that has a value.
+    /// The first materialised node of each class.
     first: Vec<Option<NodeId>>,
     key: Vec<u8>,
 }
@@ -58,7 +59,7 @@ impl Sharing {
         match &mut self.first[class as usize] {
             Some(of) if has_value => {
                 let same = PlanNode { op: Op::Same(*of), streamed: false, ..node };
-                // A part is a run of nodes that ends with its root, and all of this one is in the other, too.
+                // A subtree is contiguous and ends with its root, so truncating removes exactly the duplicate.
                 self.nodes.truncate(begin as usize);
                 self.parts.truncate(begin as usize);
                 self.nodes.push(same);
@@ -88,7 +89,7 @@ impl Sharing {
         class
     }
 
-    /// Nodes that are used again, by where their parts begin.
+    /// The reused nodes, sorted by subtree start.
     fn shared(&self) -> Vec<Shared> {
         let mut uses: HashMap<NodeId, u32> = HashMap::new();
         for node in &self.nodes {
@@ -104,10 +105,10 @@ impl Sharing {
     }
 }
 
-/// Everything that makes one operation differ from another, as bytes. All fields are named: whoever adds one is asked.
+/// Serialises a node for equality checks. Patterns name every field, so adding one causes a compile error here.
 struct Key {
     bytes: Vec<u8>,
-    /// Where the node stands: places are relative to that.
+    /// Start of the node's span; all spans are encoded relative to it.
     begin: u32,
 }
 
@@ -124,7 +125,7 @@ impl Key {
         self.op(op);
     }
 
-    /// What an operation is apart from its inputs.
+    /// Encodes an operation, excluding its inputs.
     fn op(&mut self, op: &Op) {
         match op {
             Op::Number(v) => self.tag(0).float(*v),
@@ -136,7 +137,7 @@ impl Key {
                 self.tag(5).number(*function as i64).number(params.len() as i64).range(range)
             }
             Op::Repeat(_) => self.tag(6),
-            // It has the class of the node it stands for, and is no input of its own.
+            // As an input, `Op::Same` has the class of the node it refers to, not one of its own.
             Op::Same(of) => self.tag(7).number(i64::from(of.0)),
             Op::Negate(_) => self.tag(8),
             Op::ScalarBinary { op, lhs: _, rhs: _ } => self.tag(9).number(*op as i64),
@@ -174,7 +175,7 @@ impl Key {
         self.number(request as i64)
     }
 
-    /// By its bits: −0 is not 0, and one NaN equals itself.
+    /// Encodes the bit pattern, so −0 differs from 0 and a NaN equals itself.
     fn float(&mut self, v: f64) -> &mut Self {
         self.number(v.to_bits() as i64)
     }
@@ -220,7 +221,7 @@ impl Key {
         let RangeVector { input, windows, anchored, smoothed, totals, span, absent } = range;
         match input {
             RangeInput::Stored(request) => self.tag(0).request(*request),
-            // Its class is among those of the inputs.
+            // The inner node's class is encoded with the inputs.
             RangeInput::Subquery(_) => self.tag(1),
         };
         self.windows(windows).flag(*anchored).flag(*smoothed).flag(*totals).span(*span);
@@ -255,7 +256,7 @@ mod tests {
         build(&ast, grid, PlanOptions { lookback: 300_000, subquery_step: 60_000, share: true })
     }
 
-    /// Requests, and nodes that are used again, with the number of their uses.
+    /// Returns the number of requests and the reuse count of each shared node.
     fn shape(query: &str) -> (usize, Vec<u32>) {
         let plan = plan(query);
         for (i, node) in plan.nodes.iter().enumerate() {

@@ -1,28 +1,26 @@
-//! Which selectors' histograms are needed with their buckets, and which with count and sum alone.
+//! Finds selectors that need only the count and sum of native histograms, not their buckets.
 //!
-//! *Invariants:* buckets are left out only below `histogram_count`, `histogram_sum` or `histogram_avg`, and never where
-//! anything on the way up to the root looks at buckets or evaluates the selector at steps of its own (a subquery: resets
-//! between its steps can be seen in the buckets only).
+//! *Invariants:* buckets are dropped only under `histogram_count`, `histogram_sum` or `histogram_avg`, and never if an
+//! ancestor reads buckets or is a subquery (resets between subquery steps can only be detected from the buckets).
 //!
-//! *Not here:* leaving them out (`exec::reader`).
+//! *Not here:* dropping the buckets (`exec::reader`).
 
 use super::{Op, Pick, Plan, RangeInput};
 use crate::promql::operator::BinaryOp;
 use crate::promql::signature::FunctionName;
 
-/// What is wanted of the histograms of a node.
+/// The parts of a node's histograms that its ancestors read.
 #[derive(Clone, Copy, Default)]
 struct Wanted {
     /// Count or sum.
     totals: bool,
-    /// Buckets.
     buckets: bool,
 }
 
-/// Marks the selectors of which count and sum are enough.
+/// Marks the selectors that need only count and sum.
 pub(super) fn mark(plan: &mut Plan) {
     let mut wanted = vec![Wanted::default(); plan.nodes.len()];
-    // Users stand after their inputs: from the root down.
+    // Consumers follow their inputs, so reverse order walks from the root down.
     for i in (0..plan.nodes.len()).rev() {
         let of_this = wanted[i];
         let op = &mut plan.nodes[i].op;
@@ -69,7 +67,7 @@ mod tests {
     use crate::model::StepGrid;
     use crate::promql::{ParseOptions, parse};
 
-    /// Whether each selector of a query does without buckets, in the order of the plan.
+    /// Whether each selector of a query drops buckets, in plan order.
     fn without_buckets(query: &str) -> Vec<bool> {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let plan =

@@ -1,4 +1,4 @@
-//! What may differ with the number of threads: nothing.
+//! Tests that evaluation behaves the same with any number of threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,21 +19,21 @@ use crate::promql::{ParseOptions, parse};
 
 const TIMES: Times = Times::Range(StepGrid { start: 0, end: 1_500_000, step: 15_000 });
 
-/// What a series does when it is read.
+/// A hook called with the index of a series when it is read.
 type OnRead = Arc<dyn Fn(usize) -> Result<(), Error> + Send + Sync>;
 
 fn is_helper() -> bool {
     std::thread::current().name() == Some(THREAD_NAME)
 }
 
-/// Makes a query's own thread wait for what a helper does: which thread is faster decides nothing.
+/// Blocks the query thread, but not helpers, until `done`, so that tests do not depend on scheduling.
 fn until(done: impl Fn() -> bool) {
     while !is_helper() && !done() {
         std::thread::yield_now();
     }
 }
 
-/// Series of 100 samples, decoded in batches of 5, stored in an order of its own.
+/// Series of 100 samples, decoded in batches of 5, whose storage order differs from label order.
 struct Numbered {
     series: usize,
     on_read: OnRead,
@@ -141,7 +141,7 @@ fn helpers_do_help() {
     helped.store(0, Ordering::Relaxed);
     all.store(0, Ordering::Relaxed);
     plainly(&few, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
-    assert_eq!(helped.load(Ordering::Relaxed), 0, "not worth it");
+    assert_eq!(helped.load(Ordering::Relaxed), 0, "too few series to use helpers");
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn limits_strike_at_the_same_series() {
     let limits = Limits { max_bytes: 20_000, ..Limits::default() };
     let bytes = ask(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
     assert!(matches!(bytes, Err(EvalError::TooManyBytes { limit: 20_000 })), "{bytes:?}");
-    assert!(ask(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(), "runs are cut to fit");
+    assert!(ask(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(), "runs shrink to fit");
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn a_panic_of_a_helper_is_an_error_of_the_query() {
     let helpers = Helpers::eager(2);
     let got = plainly(&source, "sum(m)", &helpers);
     assert!(matches!(got, Err(EvalError::Panicked)), "{got:?}");
-    assert_eq!(helpers.borrow(9).count, 2, "helpers came back");
+    assert_eq!(helpers.borrow(9).count, 2, "helpers were returned");
 }
 
 #[test]

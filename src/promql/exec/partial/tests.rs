@@ -1,4 +1,4 @@
-//! Cells on their way to another node: read as they were written, refused when broken, bounded whatever comes.
+//! Tests of partial results: round trips, rejection of corrupt input, and memory limits on arbitrary input.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::testkit::golden::golden;
 
 const TIMES: Times = Times::Range(StepGrid { start: 0, end: 300_000, step: 30_000 });
 
-/// Series of some partitions. The label `n` says of which a series is.
+/// A source restricted to some partitions. The label `n` determines the partition of a series.
 struct Parts<'a> {
     all: &'a MemorySource,
     partitions: &'a [u32],
@@ -36,7 +36,7 @@ impl Source for Parts<'_> {
             for series in &mut set.series {
                 let n: usize = series.labels.get("n").parse().unwrap();
                 series.partition = self.partitions[n % self.partitions.len()];
-                // As storage has it: an order that labels decide, and not the one of labels.
+                // As in real storage, read order depends only on labels but differs from label order.
                 series.place = (n * 7 % 11) as u32;
             }
             set.series.retain(|s| self.wanted.contains(&s.partition));
@@ -62,10 +62,10 @@ fn data(values: &[Vec<f64>], histograms: bool) -> MemorySource {
     source
 }
 
-/// A series, its values as bits.
+/// A series with its values as bit patterns.
 type Bits = (Labels, Vec<(i64, u64)>);
 
-/// Every bit of an answer.
+/// Converts a result for bit-exact comparison.
 fn bits(result: &QueryResult) -> (Vec<Bits>, Annotations, u64, u64) {
     let QueryValue::Matrix(series) = &result.value else { panic!("no matrix") };
     let floats = |s: &[(i64, f64)]| s.iter().map(|(t, v)| (*t, v.to_bits())).collect();
@@ -77,7 +77,7 @@ fn engine() -> Engine {
     Engine::new(EngineOptions::default())
 }
 
-/// What nodes make of a query of which node `n` has the partitions that `nodes` assigns to it; node 0 is asked.
+/// Evaluates a query across simulated nodes. `nodes` maps partitions to nodes; node 0 merges the results.
 fn in_parts(query: &str, all: &MemorySource, partitions: &[u32], nodes: &[usize]) -> Result<QueryResult, EvalError> {
     let (ast, engine, cancel) = (parse(query, ParseOptions::all()).unwrap(), engine(), CancelToken::default());
     let plan = engine.plan(&ast, TIMES).unwrap();

@@ -1,4 +1,4 @@
-//! Functions of ranges of native histograms, by small examples.
+//! Example-based tests of range functions over native histograms.
 
 use super::*;
 
@@ -27,7 +27,8 @@ fn increase(hs: &[Arc<Histogram>], range: i64) -> (Option<f64>, Findings) {
 
 #[test]
 fn an_increase_adds_what_resets_lost() {
-    // 10 → 12, anew at 1, → 4: 4 − 10 + 12, over 3 of 3 minutes; the first sample lies on the open edge.
+    // 10 → 12, reset to 1, → 4 gives 4 − 10 + 12, extrapolated from 3 to 4 minutes. The open edge excludes the first
+    // sample.
     assert_eq!(increase(&counts(&[0.0, 10.0, 12.0, 1.0, 4.0]), 240_000).0, Some(6.0 * (3.0 + 1.0) / 3.0));
     assert_eq!(increase(&counts(&[1.0]), 60_000).0, None);
 }
@@ -36,7 +37,7 @@ fn an_increase_adds_what_resets_lost() {
 fn a_first_sample_before_a_reset_counts_for_nothing() {
     let mut hs = counts(&[9.0, 1.0, 3.0]);
     hs[0] = Arc::new(Histogram { schema: -53, custom_values: vec![1.0], ..(*hs[0]).clone() });
-    // From nothing to three in two minutes, and the millisecond before.
+    // From 0 to 3 in two minutes, extrapolated by one millisecond.
     assert_eq!(increase(&hs, 120_001).0, Some(3.0 * (120.001 / 120.0)));
     hs[2] = Arc::clone(&hs[0]);
     let (got, found) = increase(&hs, 120_001);
