@@ -1,9 +1,10 @@
-//! Whether anything happens in a group, and whether its replica keeps a clock.
+//! Detects idle groups, and switches a replica's Raft timers on and off.
 //!
-//! *Invariants:* two equal activities mean that nothing was proposed, applied, voted or changed in between, here, and that
-//! nobody stood for election: whoever does may have lost what a silent replica still has, and cannot win without it waking.
+//! *Invariants:* two equal [`Activity`] values mean that this replica saw no proposal, apply, vote, membership change
+//! or candidacy in between. Candidacies count because a candidate may have lost entries that a quiesced replica still
+//! has, and the election cannot succeed until that replica wakes.
 //!
-//! *Not here:* when a group may fall silent (`node::quiet`).
+//! *Not here:* when a group may quiesce (`node::quiet`).
 
 use std::sync::atomic::Ordering;
 
@@ -12,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use super::group::Group;
 use super::types::{LogId, Vote};
 
-/// How far a replica is; compared, never looked into.
+/// An opaque record of a replica's progress, used only for comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Activity {
     vote: Vote,
@@ -24,7 +25,6 @@ pub struct Activity {
 }
 
 impl Group {
-    /// How far this replica is.
     pub fn activity(&self) -> Activity {
         let (vote, leader, members) = {
             let server = self.inner.raft.server_metrics();
@@ -37,7 +37,7 @@ impl Group {
         Activity { vote, leader, last: data.last_log, applied: data.last_applied, members, candidacies }
     }
 
-    /// Whether every member has everything that this leader has; `false` if it does not lead.
+    /// Whether this leader has applied its entire log and replicated it to every member; `false` on a non-leader.
     pub fn is_even(&self) -> bool {
         let data = self.inner.raft.data_metrics();
         let data = data.borrow_watched();
@@ -45,14 +45,14 @@ impl Group {
         data.last_applied == data.last_log && replication.values().all(|reached| *reached == data.last_log)
     }
 
-    /// Whether this replica is all there is of its group.
+    /// Whether the group has no other replica.
     pub fn is_alone(&self) -> bool {
         let server = self.inner.raft.server_metrics();
         let server = server.borrow_watched();
         server.membership_config.nodes().count() <= 1
     }
 
-    /// Whether this replica sends heartbeats while it leads, and misses them while it follows.
+    /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
     pub fn keep_clock(&self, on: bool) {
         self.inner.clock.store(on, Ordering::Relaxed);
         self.inner.raft.runtime_config().tick(on);

@@ -1,9 +1,9 @@
-//! Bytes of log ids, votes, memberships and checkpoints. `format.md` draws them.
+//! Binary encoding of log ids, votes, memberships and checkpoints, as specified in `format.md`.
 //!
-//! *Invariants:* decoding never panics and never allocates more than the input's size; every encoding begins with a
-//! version. Nothing derived from openraft's own types is ever stored.
+//! *Invariants:* decoding never panics and never allocates more than the input's size. Every encoding begins with a
+//! version. No derived encoding of openraft's types is ever stored.
 //!
-//! *Not here:* frames and segments (`frame`, `segment`), the entries' meaning (state machines).
+//! *Not here:* frames and segments (`frame`, `segment`), the meaning of entries (state machines).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,11 @@ use crate::model::ids::NodeId;
 /// Version of the membership and checkpoint encodings.
 const VERSION: u8 = 1;
 
-/// No index, term, segment or group commit is numbered this high: whatever says so is damage, and counting on from what
-/// is read cannot overflow.
+/// Exclusive limit on indexes, terms, segment numbers and group commit numbers. Higher values are treated as
+/// corruption, so incrementing a decoded value cannot overflow.
 pub(crate) const MAX_COUNTER: u64 = 1 << 62;
 
-/// What a group's checkpoint frame says.
+/// The payload of a group's checkpoint frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) replica: u64,
@@ -30,7 +30,7 @@ pub(crate) fn log_id(term: u64, node: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: node }, index)
 }
 
-/// Reads a buffer from its front; every getter is `None` when the buffer is too short.
+/// A cursor over a buffer; every getter returns `None` if the buffer is too short.
 pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
 
 impl Input<'_> {
@@ -52,7 +52,7 @@ impl Input<'_> {
         Some(u64::from_le_bytes(*first))
     }
 
-    /// A number of items of at least `item` bytes each, refused when the rest cannot hold them.
+    /// Reads the count of items of at least `item` bytes each; `None` if the remaining input cannot hold them.
     pub(crate) fn count(&mut self, item: usize) -> Option<usize> {
         let n = self.u32()? as usize;
         (n.checked_mul(item)? <= self.0.len()).then_some(n)
@@ -75,7 +75,7 @@ impl Input<'_> {
         Some(Vote { leader_id, committed: self.u8()? == 1 })
     }
 
-    /// A number that is counted up from.
+    /// Reads a number that must be below [`MAX_COUNTER`].
     pub(crate) fn counter(&mut self) -> Option<u64> {
         self.u64().filter(|n| *n < MAX_COUNTER)
     }
@@ -85,14 +85,12 @@ impl Input<'_> {
     }
 }
 
-/// Appends a vote.
 pub(crate) fn put_vote(out: &mut Vec<u8>, vote: &Vote) {
     out.extend_from_slice(&vote.leader_id.term.to_le_bytes());
     out.extend_from_slice(&vote.leader_id.node_id.to_le_bytes());
     out.push(u8::from(vote.committed));
 }
 
-/// Appends a log id that may be missing.
 pub(crate) fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     out.push(u8::from(id.is_some()));
     if let Some(id) = id {
@@ -103,7 +101,7 @@ pub(crate) fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     }
 }
 
-/// Appends the sets of replicas whose majorities decide.
+/// Appends the voter sets of a membership.
 pub(crate) fn put_voters(out: &mut Vec<u8>, configs: &[BTreeSet<u64>]) {
     out.extend_from_slice(&(configs.len() as u32).to_le_bytes());
     for config in configs {
@@ -127,7 +125,6 @@ pub(crate) fn voters(input: &mut Input<'_>) -> Option<Vec<BTreeSet<u64>>> {
     Some(configs)
 }
 
-/// Appends a membership.
 pub(crate) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     out.push(VERSION);
     put_voters(out, membership.get_joint_config());
@@ -164,12 +161,11 @@ pub(crate) fn snapshot_meta(bytes: &[u8]) -> Option<(Option<LogId>, StoredMember
     let mut input = Input(bytes);
     let last = input.option(Input::log_id)?;
     let at = input.option(Input::log_id)?;
-    // The membership of a group that has none yet has no config, which `Membership::new` refuses.
+    // An uninitialised group has no voter set, which `Membership::new` rejects.
     let members = if at.is_none() { Membership::default() } else { membership(&mut input)? };
     Some((last, StoredMembership::new(at, members)))
 }
 
-/// Appends a checkpoint.
 pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &Checkpoint) {
     out.push(VERSION);
     out.extend_from_slice(&checkpoint.replica.to_le_bytes());

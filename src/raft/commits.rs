@@ -1,10 +1,10 @@
-//! Commit indexes that wait a moment for entries to travel with.
+//! Briefly delays commit index updates so that they can piggyback on the next entries.
 //!
-//! *Invariants:* a follower hears of a commit no later than [`LINGER`] after its leader had to say it. What carries entries
-//! never waits, and says the newest commit index too. Order is kept.
+//! *Invariants:* a commit index is delayed by at most [`LINGER`]. Requests with entries are never delayed, and carry
+//! the newest commit index too. Order is preserved.
 //!
-//! *Not here:* reads on followers do not wait for this: asking for a read index sends a heartbeat, which says what is
-//! committed.
+//! *Not here:* follower reads, which are not delayed: a read index request triggers a heartbeat that carries the commit
+//! index.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,17 +16,17 @@ use tokio::time::{Instant, Sleep};
 
 use super::types::TypeConfig;
 
-/// As long as a busy shard gathers samples for its next entry.
+/// Matches the time for which a busy shard batches samples into its next entry.
 pub(crate) const LINGER: Duration = Duration::from_millis(20);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// The requests of `inner`, without those that the next one makes needless.
+/// Yields the requests of `inner`, dropping commit-only requests that the next request supersedes.
 pub(crate) struct Lingering<S> {
     inner: Fuse<S>,
-    /// Says only what is committed.
+    /// A delayed request that carries only a commit index.
     held: Option<Request>,
-    /// Until when; made for the first one that really waits.
+    /// The deadline of `held`; allocated when a request is first delayed.
     until: Option<Pin<Box<Sleep>>>,
     waits: bool,
 }

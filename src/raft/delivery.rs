@@ -1,10 +1,10 @@
-//! Answers what replicas of other nodes ask of those here.
+//! Delivers Raft requests from other nodes to local replicas.
 //!
-//! *Invariants:* a message for a replica that is not here is refused, whatever it says: replica ids are never used twice.
-//! A snapshot that comes in is complete before it is shown to the replica: its last piece is only sent when the whole was what had
-//! been written (`snapshot`).
+//! *Invariants:* a message for a replica that is not on this node is always rejected, since replica ids are never
+//! reused. An incoming snapshot reaches the replica only when complete: the sender sends the last chunk only after
+//! verifying the checksum (`snapshot`).
 //!
-//! *Not here:* the messages' bytes (`wire`), the server (`api::grpc`).
+//! *Not here:* message encoding (`wire`), the server (`api::grpc`).
 
 use std::io::Write;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ use crate::proto::v1::RaftMessage;
 
 type Failed = openraft::errors::RaftError<TypeConfig>;
 
-/// What a replica of this process says to a question.
+/// Passes a request to a replica in this process and returns its response.
 pub(crate) async fn answer(raft: &Raft, question: Question) -> Result<Reply, Failed> {
     Ok(match question {
         Question::Append(rpc) => Reply::Append(raft.append_entries(rpc).await?),
@@ -37,7 +37,7 @@ pub(crate) async fn answer(raft: &Raft, question: Question) -> Result<Reply, Fai
 }
 
 impl Host {
-    /// Answers a message for a replica of this node.
+    /// Handles a message for a replica on this node.
     pub async fn deliver(&self, message: RaftMessage) -> Result<RaftMessage, RaftError> {
         let group = GroupId(message.group);
         let raft = self.replica(group, message.to)?;
@@ -51,7 +51,8 @@ impl Host {
         Ok(RaftMessage { body: reply.encode(), ..message })
     }
 
-    /// Installs a snapshot for a replica of this node; `head` says whose and what it covers, `pieces` are its body.
+    /// Installs a snapshot on a local replica. `head` identifies the replica and the covered log; `chunks` are the
+    /// body.
     pub async fn install(
         &self,
         head: RaftMessage,
@@ -66,7 +67,7 @@ impl Host {
         self.install_body(head, body).await
     }
 
-    /// Installs a snapshot whose body `body` writes; it may block.
+    /// Installs a snapshot whose content is written by `body`, which may block.
     pub(crate) async fn install_body(
         &self,
         head: RaftMessage,
@@ -84,8 +85,8 @@ impl Host {
         Ok(RaftMessage { body: Reply::Snapshot(reply).encode(), ..head })
     }
 
-    /// Why a replica does not answer. One that has failed for good ends the node: its group would go on with a copy less, and
-    /// nobody would notice.
+    /// Converts a replica's error. A fatal error stops the node; otherwise the group would run with one copy fewer,
+    /// unnoticed.
     fn no_answer(&self, group: GroupId, e: Failed) -> RaftError {
         match (e, self.group(group)) {
             (Failed::Fatal(e), Some(here)) => here.fatal(&e),
@@ -93,8 +94,8 @@ impl Host {
         }
     }
 
-    /// Installs a snapshot, unless the replica has got its last entry meanwhile: then it only has to know that this is
-    /// committed. openraft would take its log for shorter than it is.
+    /// Installs a snapshot. If the replica has meanwhile received the snapshot's last entry, only marks that entry
+    /// committed: after an install, openraft would consider the log shorter than it is.
     async fn take_over(
         &self,
         raft: &Raft,
@@ -119,5 +120,5 @@ impl Host {
 }
 
 fn unreadable(group: GroupId) -> RaftError {
-    RaftError::Unavailable { group, reason: "the message cannot be read: is the sender of another release?".into() }
+    RaftError::Unavailable { group, reason: "cannot decode the message: does the sender run another release?".into() }
 }

@@ -1,6 +1,6 @@
-//! What can go wrong with a replicated log.
+//! Errors of the replicated log.
 //!
-//! *Invariants:* [`RaftError::Unknown`] is the only answer after which a proposal may or may not take effect;
+//! *Invariants:* [`RaftError::Unknown`] is the only error after which a proposal may or may not take effect;
 //! [`RaftError::Fatal`] means that this node must stop.
 
 use std::io;
@@ -8,69 +8,52 @@ use std::io;
 use super::types::{GroupId, Peer, ReplicaId};
 use crate::error::{HasKind, Kind};
 
-/// Why a group could not do what was asked.
+/// The failure of an operation on a group.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum RaftError {
-    /// Another replica leads; the proposal was not appended.
+    /// This replica is not the leader; the proposal was not appended.
     #[error("{} {}", .group.name(), led_by(.leader.as_ref()))]
     NotLeader {
-        /// The group asked.
         group: GroupId,
-        /// The leader as far as this replica knows.
+        /// The last known leader.
         leader: Option<(ReplicaId, Peer)>,
     },
-    /// Nobody can answer now; nothing was appended.
+    /// The group cannot serve requests now; nothing was appended.
     #[error("{} is unavailable: {reason}", .group.name())]
-    Unavailable {
-        /// The group asked.
-        group: GroupId,
-        /// Why.
-        reason: String,
-    },
-    /// The leader changed while the proposal was on its way: it may or may not be applied.
+    Unavailable { group: GroupId, reason: String },
+    /// The leader changed while the proposal was in flight; it may or may not be applied.
     #[error("{} lost its leader while committing, outcome unknown", .group.name())]
-    Unknown {
-        /// The group asked.
-        group: GroupId,
-    },
-    /// The proposal is larger than an entry may be.
-    #[error("propose to {}: {bytes} bytes, at most {limit} fit an entry", .group.name())]
+    Unknown { group: GroupId },
+    /// The proposal exceeds the maximum entry size.
+    #[error("propose to {}: entry has {bytes} bytes, at most {limit} are allowed", .group.name())]
     TooLarge {
-        /// The group asked.
         group: GroupId,
-        /// The size proposed.
         bytes: usize,
-        /// The most an entry may have.
+        /// Maximum entry size in bytes.
         limit: usize,
     },
-    /// The group is not on this node, or is there already.
+    /// The group is not on this node, or already exists on it.
     #[error("{}: {reason}", .group.name())]
-    NoSuchGroup {
-        /// The group asked for.
-        group: GroupId,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// Stored bytes are not what was written.
+    NoSuchGroup { group: GroupId, reason: String },
+    /// Stored data failed verification.
     #[error("read {what}: {reason}")]
     Corrupt {
-        /// The file.
+        /// The affected file or directory.
         what: String,
-        /// Where in it, and what is wrong.
+        /// The position and nature of the corruption.
         reason: String,
     },
-    /// The disk refused while opening.
+    /// A disk operation failed while opening the log or snapshots.
     #[error("{what}: {reason}")]
     Disk {
-        /// What was tried.
+        /// The failed operation.
         what: String,
-        /// The disk's answer.
         reason: String,
     },
     /// The log or a state machine failed: this node must stop.
     #[error("raft stopped: {reason}")]
     Fatal {
-        /// What failed first.
+        /// The first failure that occurred.
         reason: String,
     },
 }
@@ -102,7 +85,7 @@ impl RaftError {
         Self::Fatal { reason: reason.to_string() }
     }
 
-    /// For `map_err`: an io error while trying `what`.
+    /// For `map_err`: wraps an I/O error of the operation `what`.
     pub(crate) fn disk(what: impl ToString) -> impl FnOnce(io::Error) -> Self {
         move |e| Self::Disk { what: what.to_string(), reason: e.to_string() }
     }

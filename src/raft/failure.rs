@@ -1,8 +1,9 @@
-//! A group's refusals on their way between nodes.
+//! Converts Raft errors to and from their wire form.
 //!
-//! *Invariants:* what a caller must tell apart stays apart: not led here (and who leads), not now, outcome unknown.
+//! *Invariants:* the cases that callers must distinguish survive the round trip: not leader (with the leader hint),
+//! unavailable, outcome unknown.
 //!
-//! *Not here:* the refusals themselves (`error`).
+//! *Not here:* the errors themselves (`error`).
 
 use super::error::RaftError;
 use super::types::{GroupId, Peer, ReplicaId};
@@ -30,7 +31,7 @@ impl From<&RaftError> for Failure {
 }
 
 impl RaftError {
-    /// What another node refused, for `group`.
+    /// Rebuilds the error that another node returned for `group`.
     pub fn from_failure(group: GroupId, failure: Failure) -> Self {
         let reason = failure.message;
         match Wire::try_from(failure.kind) {
@@ -42,7 +43,7 @@ impl RaftError {
             Ok(Wire::Unknown) => Self::Unknown { group },
             Ok(Wire::NotFound) => Self::NoSuchGroup { group, reason },
             _ => {
-                // The other node said of which group it speaks, and so does this error.
+                // The remote message already names the group; avoid repeating that prefix.
                 let said = Self::Unavailable { group, reason: String::new() }.to_string();
                 let reason = reason.strip_prefix(&said).map(str::to_owned).unwrap_or(reason);
                 Self::Unavailable { group, reason }

@@ -1,9 +1,9 @@
-//! Frames: what the log's segments are made of. `format.md` draws them.
+//! Frames: the records in a log segment, as specified in `format.md`.
 //!
 //! *Invariants:* a frame verifies only in the segment it was written for (its CRC is seeded with the segment's number),
-//! so bytes left over in a recycled file never come back to life. Frames are 8-byte aligned. Decoding never panics.
+//! so stale bytes in a recycled file are never replayed. Frames are 8-byte aligned. Decoding never panics.
 //!
-//! *Not here:* what the payloads say (`codec`), which segment is written (`writer`).
+//! *Not here:* payload encoding (`codec`), segment rotation (`writer`).
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use super::types::{Command, Entry, GroupId, LogId, Payload};
 /// Bytes before a frame's payload.
 pub(crate) const HEADER: usize = 56;
 
-/// The most bytes an entry's payload may have.
+/// Maximum size of an entry's payload, in bytes.
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
 
 /// Bytes at the front of a frame that its CRC does not cover: length and CRC.
@@ -26,7 +26,6 @@ const NO_LOG_ID: u8 = 2;
 /// The vote is committed.
 const VOTE_COMMITTED: u8 = 4;
 
-/// What a frame records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -51,12 +50,11 @@ impl Kind {
     }
 }
 
-/// A frame's head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) kind: Kind,
     flags: u8,
-    /// Which group commit wrote it; one more than the one before.
+    /// Sequence number of the group commit that wrote the frame.
     pub(crate) batch: u64,
     pub(crate) group: GroupId,
     term: u64,
@@ -107,7 +105,7 @@ impl Head {
         matches!(self.kind, Kind::Blank | Kind::Normal | Kind::Membership)
     }
 
-    /// Whether its numbers are such as a log counts up to.
+    /// Whether the batch, term and index are below [`MAX_COUNTER`].
     pub(crate) fn is_possible(&self) -> bool {
         [self.batch, self.term, self.index].iter().all(|n| *n < MAX_COUNTER)
     }
@@ -117,7 +115,7 @@ impl Head {
     }
 }
 
-/// Bytes a frame takes with `payload` bytes of payload.
+/// Size of a frame with `payload` bytes of payload, including padding.
 pub(crate) fn size(payload: usize) -> usize {
     (HEADER + payload).next_multiple_of(8)
 }
@@ -129,7 +127,7 @@ fn crc(segment: u64, covered: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Frames of one group commit on their way to segment `segment`.
+/// Buffers the frames of one group commit for segment `segment`.
 pub(crate) struct BatchBuf {
     pub(crate) bytes: Vec<u8>,
     pub(crate) segment: u64,
@@ -137,7 +135,7 @@ pub(crate) struct BatchBuf {
 }
 
 impl BatchBuf {
-    /// Appends a frame whose payload `write` produces; the offset and length it takes in the buffer.
+    /// Appends a frame whose payload `write` produces. Returns its offset in the buffer and its unpadded length.
     pub(crate) fn push(&mut self, mut head: Head, write: impl FnOnce(&mut Vec<u8>)) -> (usize, usize) {
         let at = self.bytes.len();
         if at == 0 {
@@ -157,7 +155,6 @@ impl BatchBuf {
         (at, HEADER + payload)
     }
 
-    /// Appends an entry.
     pub(crate) fn push_entry(&mut self, group: GroupId, entry: &Entry) -> (usize, usize) {
         let head = |kind| Head::new(kind, group).with_log_id(Some(&entry.log_id));
         match &entry.payload {
@@ -168,7 +165,7 @@ impl BatchBuf {
     }
 }
 
-/// An upper estimate of the bytes an entry's frame takes.
+/// An upper bound on the size of an entry's frame.
 pub(crate) fn entry_size(entry: &Entry) -> usize {
     match &entry.payload {
         Payload::Blank => size(0),
@@ -181,17 +178,18 @@ pub(crate) fn entry_size(entry: &Entry) -> usize {
 pub(crate) struct Frame<'a> {
     pub(crate) head: Head,
     pub(crate) payload: &'a [u8],
-    /// Where the next one begins, counted from this one.
+    /// Size including padding, which is the distance to the next frame.
     pub(crate) size: usize,
 }
 
-/// The group commit that the frame at the front of `bytes` would be of, were it unharmed: much cheaper than [`parse`].
+/// Reads the group commit number of the frame at the start of `bytes` without verifying it; much cheaper than
+/// [`parse`].
 pub(crate) fn claimed_batch(bytes: &[u8]) -> Option<u64> {
     let claim = bytes.get(10..24)?;
     Some(u64::from_le_bytes(*claim.last_chunk()?)).filter(|_| claim.starts_with(&[0; 6]))
 }
 
-/// The frame at the front of `bytes`, if one of segment `segment` is there unharmed.
+/// Parses the frame at the start of `bytes`; `None` unless it is intact and belongs to segment `segment`.
 pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     let mut input = Input(bytes);
     let (payload, sum) = (input.u32()? as usize, input.u32()?);
@@ -209,7 +207,7 @@ pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
 }
 
 impl Frame<'_> {
-    /// The entry this frame holds; `None` if it holds none or an unreadable one.
+    /// Decodes the frame's entry; `None` if the frame is not an entry or is malformed.
     pub(crate) fn entry(&self, copy: impl FnOnce(&[u8]) -> Bytes) -> Option<Entry> {
         let payload = match self.head.kind {
             Kind::Blank => Payload::Blank,

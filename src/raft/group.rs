@@ -1,9 +1,17 @@
-//! One replica of one group: proposes, answers reads, takes snapshots.
+//! One replica of one group: proposals, read barriers and snapshots.
 //!
-//! *Invariants:* a proposal is answered `Ok` only when its entry is durable on a majority and applied here. A read barrier
-//! begun after such an answer covers it. Refusals for an expired leader lease are retried inside.
+//! *Terms:*
+//! - read barrier: a wait until this replica has applied every entry acknowledged before the wait began.
+//! - round: one read index request, shared by all barriers that were waiting when it began.
 //!
-//! *Not here:* batching of small writes into entries (the caller's); when to snapshot (`host`).
+//! *Flow:*
+//! - A proposal reserves in-flight bytes, is replicated, and returns the state machine's reply.
+//! - A read barrier obtains a read index from the leader, then waits until it is applied locally.
+//!
+//! *Invariants:* a proposal returns `Ok` only once its entry is durable on a majority and applied locally. Any later
+//! read barrier covers that entry. Rejections due to an expired leader lease are retried internally.
+//!
+//! *Not here:* batching small writes into entries (the caller), when to snapshot (`host`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -27,27 +35,26 @@ use super::types::{Command, GroupId, ReplicaId, TypeConfig};
 use crate::model::NodeId;
 use crate::proto::v1::ReadIndexRequest;
 
-/// How often and how long a proposal waits for its leader's lease to be renewed.
+/// Retry interval and attempt limit of a proposal that waits for the leader's lease to be renewed.
 const LEASE_RETRY: Duration = Duration::from_millis(20);
 const LEASE_RETRIES: usize = 100;
 
-/// How long a read waits for a group that has no leader, how often it asks again, and how long for one answer.
+/// For reads: total wait for a leader, retry interval, and timeout of one request.
 const READ_PATIENCE: Duration = Duration::from_secs(5);
 const READ_RETRY: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait for a snapshot or purge before asking again.
+/// How long to wait for a snapshot or purge after triggering it.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 
-/// Entries kept behind a snapshot for followers that are a little behind.
+/// Entries retained before a snapshot for slightly lagging followers.
 const KEEP_FOR_FOLLOWERS: u64 = 128;
 
 /// A proposal that took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The entry's index.
     pub index: u64,
-    /// What the state machine answered.
+    /// The state machine's reply.
     pub reply: Bytes,
 }
 
@@ -63,21 +70,21 @@ pub(crate) struct Inner {
     pub(crate) shared: Arc<Shared>,
     pub(crate) applied: Arc<machine::Applied>,
     pub(crate) router: Arc<Router>,
-    /// Bytes that proposals of the whole node may have in flight.
+    /// Node-wide budget for in-flight proposals, in bytes.
     pub(crate) inflight: Arc<Semaphore>,
     pub(crate) inflight_limit: usize,
     pub(crate) barrier: Mutex<Barrier>,
-    /// How often another replica asked for this one's vote, or a leader said that it goes.
+    /// Number of vote, pre-vote and leadership transfer requests received.
     pub(crate) candidacies: AtomicU64,
-    /// Whether it sends heartbeats while it leads.
+    /// Whether this replica sends heartbeats while it leads.
     pub(crate) clock: AtomicBool,
-    /// Whether somebody is asked to take over, again and again.
+    /// Whether a task is retrying a leadership transfer.
     pub(crate) going: AtomicBool,
 }
 
 type ReadAnswer = Result<u64, RaftError>;
 
-/// Read barriers waiting for the next round, and whether a round is on its way.
+/// Read barriers waiting for the next round, and whether a round is running.
 #[derive(Default)]
 pub(crate) struct Barrier {
     waiting: Vec<oneshot::Sender<ReadAnswer>>,
@@ -85,33 +92,31 @@ pub(crate) struct Barrier {
 }
 
 impl Group {
-    /// The group's id.
     pub fn id(&self) -> GroupId {
         self.inner.log.id
     }
 
-    /// This replica's id.
     pub fn replica(&self) -> ReplicaId {
         ReplicaId(self.inner.log.replica)
     }
 
-    /// The time on this node's wall, milliseconds.
+    /// This node's wall-clock time, in milliseconds.
     pub fn now_ms(&self) -> i64 {
         self.inner.shared.clock.now_ms()
     }
 
-    /// Whether this replica believes it leads (a read barrier makes sure).
+    /// Whether this replica considers itself the leader. May be stale; only a read barrier confirms it.
     pub fn is_leader(&self) -> bool {
         self.inner.raft.is_leader()
     }
 
-    /// The last index applied to the state machine; 0, which never holds a proposal, before the first.
+    /// The last applied index, or 0 if there is none. Index 0 never holds a proposal.
     pub fn applied_index(&self) -> u64 {
         self.inner.applied.index().unwrap_or(0)
     }
 
-    /// The last index durable on this node. A follower may apply entries before that: nothing that leaves the node
-    /// (a block) may hold entries above it.
+    /// The last index durable on this node. A follower may apply entries before they are durable, so data that leaves
+    /// the node (a block) must not include entries above this index.
     pub fn flushed_index(&self) -> u64 {
         self.inner.log.flushed().unwrap_or(0)
     }
@@ -152,21 +157,21 @@ impl Group {
             if forward.reason != ForwardReason::LeaseExpired {
                 return Err(self.not_leader(forward));
             }
-            // Asking for a read index makes the leader hear from its followers, which renews the lease.
+            // A read index request contacts the followers, which renews the lease.
             if self.lead_read_index().await.is_err() {
                 tokio::time::sleep(LEASE_RETRY).await;
             }
         }
-        Err(self.unavailable("the leader's lease is not renewed"))
+        Err(self.unavailable("the leader's lease could not be renewed"))
     }
 
-    /// Whether this node's log waits for disk space: nothing can be proposed here then.
+    /// Whether this node's log is waiting for disk space, in which case proposals are rejected.
     pub fn is_stalled(&self) -> bool {
         self.inner.shared.is_stalled()
     }
 
-    /// A linearizable read barrier: returns once everything acknowledged before the call, anywhere, is applied here; the
-    /// index it waited for. Concurrent callers share one round.
+    /// A linearizable read barrier: waits until every entry acknowledged before the call, on any node, is applied
+    /// locally. Returns the index it waited for. Concurrent callers share one round.
     pub async fn read_index(&self) -> Result<u64, RaftError> {
         self.inner.shared.metrics.read_indexes.inc();
         let (tell, told) = oneshot::channel();
@@ -182,7 +187,7 @@ impl Group {
         told.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
     }
 
-    /// Answers waiting readers, round after round: only a round begun after a reader came may answer it.
+    /// Runs rounds until no reader is waiting. A reader may only use a round that began after it arrived.
     async fn rounds(&self) {
         loop {
             let waiting = {
@@ -195,13 +200,13 @@ impl Group {
             };
             let answer = self.round().await;
             for reader in waiting {
-                // A reader that went away does not need the answer.
+                // The reader may have been cancelled.
                 drop(reader.send(answer.clone()));
             }
         }
     }
 
-    /// Asks for a read index until there is one; while a group changes its leader that takes a moment.
+    /// Obtains a read index, retrying during a leader change.
     async fn round(&self) -> ReadAnswer {
         let deadline = self.inner.shared.clock.monotonic() + READ_PATIENCE;
         loop {
@@ -210,7 +215,7 @@ impl Group {
                 answer => return answer,
             };
             let alone = self.inner.router.others().is_none();
-            // A replica that was stopped never knows better; another node may.
+            // Retrying on a stopped replica is futile; the caller may try another node.
             let stopped = self.check_running().is_err();
             if alone || stopped || self.inner.shared.clock.monotonic() >= deadline {
                 return Err(refused);
@@ -219,7 +224,7 @@ impl Group {
         }
     }
 
-    /// Asks this replica if it leads, else the leader, and waits until what it says is applied here.
+    /// Obtains a read index from the leader, local or remote, and waits until it is applied locally.
     async fn ask_read_index(&self) -> ReadAnswer {
         let (group, refused) = match self.lead_read_index().await {
             Err(RaftError::NotLeader { group, leader }) => (group, leader),
@@ -229,19 +234,19 @@ impl Group {
         let Some(((_, peer), others)) = elsewhere else {
             return Err(RaftError::NotLeader { group, leader: refused });
         };
-        let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("ask its leader: {e}"));
+        let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let asked = self.ask_leader(peer.node, others);
         let asked = tokio::time::timeout(READ_TIMEOUT, asked).await;
-        let index = asked.map_err(|_| unreachable(&"no answer in time"))??;
+        let index = asked.map_err(|_| unreachable(&"timed out"))??;
         self.applied_at_least(index).await?;
         Ok(index)
     }
 
-    /// Waits until this replica has applied an entry that is committed.
+    /// Waits until this replica has applied the committed entry at `index`.
     pub(crate) async fn applied_at_least(&self, index: u64) -> Result<(), RaftError> {
         let wait = self.inner.raft.wait(Some(READ_PATIENCE));
         let applied = wait.applied_index_at_least(Some(index), "read index").await;
-        applied.map(drop).map_err(|_| self.unavailable("the replica of this node does not catch up with its leader"))
+        applied.map(drop).map_err(|_| self.unavailable("the local replica did not catch up with its leader in time"))
     }
 
     async fn ask_leader(&self, node: NodeId, others: &Others) -> ReadAnswer {
@@ -250,7 +255,7 @@ impl Group {
             Others::Peers(peers) => peers,
             Others::Ways(ways) => return ways.read_index(node, group).await,
         };
-        let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("ask its leader: {e}"));
+        let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let mut client = peers.client(node).map_err(|e| unreachable(&e))?;
         let asked = client
             .read_index(ReadIndexRequest { group: group.0, want_members: false, replica: self.replica().0 })
@@ -262,7 +267,7 @@ impl Group {
         }
     }
 
-    /// A read index of this replica, which must lead: nothing of it is waited for elsewhere.
+    /// Obtains a read index from this replica, which must be the leader; the request is never forwarded.
     pub async fn lead_read_index(&self) -> ReadAnswer {
         match self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
@@ -271,12 +276,12 @@ impl Group {
                 Err(self.not_leader(f))
             }
             Err(openraft::errors::RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(self.unavailable("no majority of its replicas answers"))
+                Err(self.unavailable("no majority of its replicas is reachable"))
             }
         }
     }
 
-    /// Writes a snapshot of at least the present state, and forgets the log before it; the index it covers.
+    /// Writes a snapshot of at least the current state and purges the log before it. Returns the last covered index.
     pub async fn snapshot_now(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         let voters = self.inner.raft.voter_ids().count();
@@ -285,11 +290,11 @@ impl Group {
         Ok(index)
     }
 
-    /// Like [`Group::snapshot_now`], and keeps nothing for slow followers: they will be sent the snapshot.
+    /// Like [`Group::snapshot_now`], but retains no entries for slow followers, which will receive the snapshot.
     pub(crate) async fn release_log(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
-            // Entries that stay must be given to whoever asks for them: openraft sends no snapshot in their place.
+            // Retained entries must be served to any follower: openraft sends no snapshot in their place.
             self.inner.log.leave_behind(self.not_needed(index));
             self.purge(index).await?;
         }
@@ -310,17 +315,18 @@ impl Group {
         }
     }
 
-    /// How much of the log up to an entry nobody needs who is being sent a snapshot.
+    /// Lowers `upto` to retain the entries needed by replicas that are receiving a snapshot.
     fn not_needed(&self, upto: u64) -> u64 {
         self.inner.log.needed_after().map_or(upto, |covered| upto.min(covered))
     }
 
-    /// Whether it has taken effect; purging waits for followers that read the log, so that may come later.
+    /// Returns whether the purge has completed. It waits for followers that are reading the log, so it may finish
+    /// later.
     async fn purge(&self, upto: u64) -> Result<bool, RaftError> {
         let raft = &self.inner.raft;
         let upto = self.not_needed(upto);
         if upto == 0 {
-            // Nothing was ever committed, or next to nothing.
+            // There is nothing to purge yet.
             return Ok(true);
         }
         raft.trigger().purge_log(upto).await.map_err(|e| self.fatal(&e))?;
@@ -337,7 +343,7 @@ impl Group {
         Ok(())
     }
 
-    /// Stands for election at once, as if the leader, which must be known to be gone, had handed over.
+    /// Starts an election immediately, as if leadership had been transferred. The leader must be known to be down.
     pub async fn succeed(&self) -> Result<(), RaftError> {
         let Some(vote) = self.inner.log.state.lock().vote else { return Ok(()) };
         let request = TransferLeaderRequest::new(vote, self.replica().0, None);
@@ -345,11 +351,11 @@ impl Group {
         taken.map_err(|e| self.unavailable(&e.to_string()))
     }
 
-    /// Stops this replica. Its log stays.
+    /// Stops this replica and keeps its log.
     pub async fn shutdown(&self) {
         self.inner.router.unregister(self.id(), self.inner.log.replica);
         let raft = self.inner.raft.clone();
-        // In a task of its own: openraft panics for the next caller when this is dropped halfway.
+        // Spawned because cancelling a shutdown halfway makes openraft panic on the next call.
         let ended = tokio::spawn(async move { raft.shutdown().await }).await;
         if !matches!(ended, Ok(Ok(()))) {
             self.inner.shared.fail(format!("BUG: group {} panicked", self.id()));

@@ -1,10 +1,10 @@
-//! Who keeps a clock, and the heartbeats of all groups that a node leads: begun at the same moments, those to one other
-//! node leave in one write.
+//! Raft ticks and heartbeats. All groups led by a node send heartbeats at the same moment, so that those for one peer
+//! share a write.
 //!
-//! *Invariants:* a group that is slow to take its turn holds up no other's, and misses that one beat. A group of one needs
-//! no clock.
+//! *Invariants:* a busy group skips one heartbeat and never delays other groups. A single-replica group needs no
+//! timers.
 //!
-//! *Not here:* silent groups (`node::quiet`), how messages to one node are gathered (`peers::exchange`).
+//! *Not here:* quiesced groups (`node::quiet`), coalescing of messages per node (`peers::exchange`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::MissedTickBehavior;
 use super::group::Group;
 use super::transport::Raft;
 
-/// Has every group that leads and keeps a clock send its heartbeats, until there is no host with `groups` any more.
+/// Triggers heartbeats on every leader whose timers are enabled, until `groups` returns `None` (the host was dropped).
 pub(super) async fn keep(every: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
     let mut beats = tokio::time::interval(every);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -26,8 +26,8 @@ pub(super) async fn keep(every: Duration, groups: impl Fn() -> Option<Vec<Group>
         let beating =
             |group: &&Group| group.inner.clock.load(Ordering::Relaxed) && group.is_leader() && !group.is_alone();
         for group in groups.iter().filter(beating) {
-            // Its queue is full or its task is gone: either way there is nothing to wait for. Unconstrained, because a task of
-            // tokio may send to 128 queues in one turn, and the groups after those would never get to send theirs.
+            // Do not wait if the group's queue is full or its task has ended. `unconstrained` is needed because tokio
+            // allows a task only 128 channel sends per poll, which would starve the remaining groups.
             let _ = tokio::task::unconstrained(group.inner.raft.trigger().heartbeat()).now_or_never();
         }
     }
@@ -41,7 +41,7 @@ pub(super) fn is_alone(raft: &Raft, replica: u64) -> bool {
         && metrics.membership_config.voter_ids().any(|id| id == replica)
 }
 
-/// Ticks cost CPU and a group of one has nobody to hear from: they run only while there are others.
+/// Disables ticks while the replica leads a single-replica group, where they would only cost CPU time.
 pub(super) async fn tick_when_not_alone(raft: Raft, replica: u64) {
     let mut changes = raft.server_metrics();
     loop {

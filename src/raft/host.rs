@@ -1,7 +1,13 @@
-//! All groups of a node: opens the log, starts groups on it, keeps it short.
+//! Hosts all groups of a node: opens the log, starts groups on it and limits its size.
 //!
-//! *Invariants:* the log never holds much more than [`HostOptions::snapshot_log_bytes`], or twice what its groups cannot let
-//! go of. A failure of the log is final for the node: [`Host::fatal`] resolves.
+//! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites these at the log's
+//! end.
+//!
+//! *Flow:* after each new segment, groups that pin excess segments are snapshotted and purged; the rest is carried
+//! over.
+//!
+//! *Invariants:* the log never grows much beyond [`HostOptions::snapshot_log_bytes`], or twice the size of the entries
+//! that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
 //!
 //! *Not here:* which groups a node has (`meta`).
 
@@ -36,35 +42,32 @@ use crate::env::disk::{self, Disk};
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
 
-/// Groups that are snapshotted at the same time to shorten the log.
+/// Maximum number of groups snapshotted concurrently to shorten the log.
 const SNAPSHOTS: usize = 4;
 
-/// How long a group of one may take to lead itself.
+/// How long a single-replica group may take to elect itself.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Settings of a node's Raft.
 #[derive(Debug, Clone)]
 pub struct HostOptions {
-    /// Where the log (`log/`) and the snapshots (`snapshots/`) are.
+    /// Parent directory of the log (`log/`) and the snapshots (`snapshots/`).
     pub dir: PathBuf,
-    /// This machine.
     pub node: NodeId,
     /// Bytes of a log segment. Default 64 MiB.
     pub segment_bytes: u64,
-    /// Bytes of log after which groups are snapshotted: bounds what a start must replay. Default 256 MiB.
+    /// Log size above which groups are snapshotted; limits replay at start-up. Default 256 MiB.
     pub snapshot_log_bytes: u64,
     /// Bytes of recent entries kept in memory. Default 64 MiB.
     pub cache_bytes: u64,
-    /// Bytes of proposals in flight on the node; more wait. Default 64 MiB.
+    /// Node-wide limit on in-flight proposals; further proposals wait. Default 64 MiB.
     pub inflight_bytes: usize,
-    /// Leader to followers, when nothing else is to be said. Default 250 ms.
+    /// Heartbeat interval of an otherwise idle leader. Default 250 ms.
     pub heartbeat_ms: u64,
-    /// A follower that hears nothing for a time in this range stands for election. Default 750 to 1000 ms.
+    /// Range of the election timeout. Default 750 to 1000 ms.
     pub election_ms: (u64, u64),
 }
 
 impl HostOptions {
-    /// The defaults, in `dir`.
     pub fn new(dir: impl Into<PathBuf>, node: NodeId) -> Self {
         Self {
             dir: dir.into(),
@@ -79,25 +82,17 @@ impl HostOptions {
     }
 }
 
-/// How a replica begins.
+/// How a replica is started.
 #[derive(Debug, Clone)]
 pub enum Bootstrap {
-    /// The only replica of a group: made if it is not in the log, resumed if it is.
+    /// The only replica of a group: resumed if it is in the log, otherwise created.
     SingleVoter,
-    /// One of the first replicas of a group, each of which is started with the same `members`.
-    Members {
-        /// This replica.
-        replica: ReplicaId,
-        /// All of them.
-        members: BTreeMap<ReplicaId, Peer>,
-    },
-    /// A replica that is in the log.
+    /// An initial member of a group. All initial members are started with the same `members`.
+    Members { replica: ReplicaId, members: BTreeMap<ReplicaId, Peer> },
+    /// A replica that is already in the log.
     Resume,
-    /// A replica that the group's leader adds, or added before: it waits to be told.
-    Joining {
-        /// This replica.
-        replica: ReplicaId,
-    },
+    /// A replica that the leader adds or has added; it waits for the leader to contact it.
+    Joining { replica: ReplicaId },
 }
 
 /// All groups of a node; clones share it.
@@ -115,7 +110,7 @@ struct Inner {
     log: Arc<Log>,
     shared: Arc<Shared>,
     groups: Mutex<BTreeMap<GroupId, Group>>,
-    /// Held while a group starts: one that is stopped halfway fails as if something were wrong.
+    /// Held while a group starts, because shutting it down halfway would raise a spurious failure.
     starting: RwLock<()>,
     inflight: Arc<Semaphore>,
     trimmer: Mutex<Option<JoinHandle<()>>>,
@@ -123,7 +118,7 @@ struct Inner {
 }
 
 impl Host {
-    /// Opens a node's log, with replicas of its groups on this node only.
+    /// Opens a node's log, without a transport to other nodes.
     pub async fn open(
         options: HostOptions,
         disk: Arc<dyn Disk>,
@@ -134,7 +129,7 @@ impl Host {
         Self::open_with_router(options, disk, clock, rng, metrics, Arc::default()).await
     }
 
-    /// Opens a node's log, with the replicas that `router` knows as peers.
+    /// Opens a node's log; other replicas are reached through `router`.
     pub async fn open_with_router(
         options: HostOptions,
         disk: Arc<dyn Disk>,
@@ -158,7 +153,7 @@ impl Host {
             let cleared = snapshot::remove_leftovers(&*opening, &dir.join("snapshots"));
             cleared.map_err(RaftError::disk(format!("remove unfinished snapshots in {}", dir.display())))?;
             let log = Log::open(Arc::clone(&opening), dir.join("log"), writer, with)?;
-            // Without any group it is the log that is missing.
+            // A log without groups may have been lost, so the snapshots are kept in that case.
             if !log.groups().is_empty() {
                 let removed = snapshot::remove_orphans(&*opening, &dir.join("snapshots"), |id| log.group(id).is_some());
                 removed.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
@@ -189,7 +184,7 @@ impl Host {
         tokio::spawn(heartbeat::keep(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
         let weak = Arc::downgrade(&host.inner);
         *host.inner.trimmer.lock() = Some(tokio::spawn(async move {
-            // Looks again after each new segment; ends with the host.
+            // Trims after each new segment, until the host is dropped.
             while let Some(inner) = weak.upgrade() {
                 let shared = inner.shared.clone();
                 Self { inner }.trim().await;
@@ -199,12 +194,12 @@ impl Host {
         Ok(host)
     }
 
-    /// The groups in the log, by id.
+    /// The groups in the log, sorted by id.
     pub fn stored_groups(&self) -> Vec<GroupId> {
         self.inner.log.groups().iter().map(|g| g.id).collect()
     }
 
-    /// Starts a group. A group of one leads itself and has applied all its log when this returns.
+    /// Starts a group. On return, a single-replica group has elected itself and applied its entire log.
     pub async fn start_group(
         &self,
         id: GroupId,
@@ -214,10 +209,10 @@ impl Host {
         let inner = &*self.inner;
         let _starting = inner.starting.read().await;
         if inner.shared.stopping.load(Ordering::Relaxed) {
-            return Err(RaftError::Unavailable { group: id, reason: "this node stops".into() });
+            return Err(RaftError::Unavailable { group: id, reason: "this node is stopping".into() });
         }
         if inner.groups.lock().contains_key(&id) {
-            return Err(RaftError::NoSuchGroup { group: id, reason: "is started already".into() });
+            return Err(RaftError::NoSuchGroup { group: id, reason: "is already started".into() });
         }
         let (log, members) = self.join(id, bootstrap).await?;
         let snapshots = self.snapshots(id);
@@ -257,7 +252,7 @@ impl Host {
         };
         inner.groups.lock().insert(id, group.clone());
         if let Err(e) = wake(&group, members).await {
-            // It can be tried again.
+            // Unregister the group so that the start can be retried.
             inner.groups.lock().remove(&id);
             group.shutdown().await;
             return Err(e);
@@ -266,7 +261,7 @@ impl Host {
         Ok(group)
     }
 
-    /// The group's log and, if it has none yet, its first members.
+    /// Returns the group's log, and the initial members to use if the group is uninitialised.
     async fn join(
         &self,
         id: GroupId,
@@ -293,7 +288,7 @@ impl Host {
         Ok((self.log_of(id, replica).await?, Some(members)))
     }
 
-    /// The log of a replica, made if there is none.
+    /// Returns a replica's log, creating it if necessary.
     pub(super) async fn log_of(&self, id: GroupId, replica: u64) -> Result<Arc<GroupLog>, RaftError> {
         match self.inner.log.group(id) {
             Some(log) if log.replica == replica => Ok(log),
@@ -305,18 +300,17 @@ impl Host {
         }
     }
 
-    /// The replica of a group that is in the log of this node.
+    /// The id of the group's replica in this node's log.
     pub fn stored_replica(&self, id: GroupId) -> Option<ReplicaId> {
         self.inner.log.group(id).map(|log| ReplicaId(log.replica))
     }
 
-    /// Whom a replica in the log of this node has promised itself to.
+    /// The durable vote of the group's replica in this node's log.
     pub(crate) fn stored_vote(&self, id: GroupId) -> Option<Candidacy> {
         let vote = self.inner.log.group(id)?.state.lock().vote?;
         Some((vote.leader_id.term, vote.leader_id.node_id))
     }
 
-    /// A started replica, by its id.
     pub(crate) fn replica(&self, group: GroupId, replica: u64) -> Result<Raft, RaftError> {
         let none = || {
             let reason = format!("replica {} is not on this node", ReplicaId(replica));
@@ -325,23 +319,22 @@ impl Host {
         self.inner.router.replica(group, replica).ok_or_else(none)
     }
 
-    /// The snapshots of a group.
     pub(crate) fn snapshots(&self, id: GroupId) -> Snapshots {
         let (disk, shared) = (self.inner.disk.clone(), self.inner.shared.clone());
         Snapshots::new(disk, shared, self.inner.options.dir.join("snapshots"), id)
     }
 
-    /// All started groups.
+    /// Returns all started groups.
     pub fn groups(&self) -> Vec<Group> {
         self.inner.groups.lock().values().cloned().collect()
     }
 
-    /// A started group.
+    /// Looks up a started group.
     pub fn group(&self, id: GroupId) -> Option<Group> {
         self.inner.groups.lock().get(&id).cloned()
     }
 
-    /// Stops a group and removes all of it from this node. Its replica id must never be used again.
+    /// Stops a group and deletes its data from this node. Its replica id must never be used again.
     pub async fn delete_group(&self, id: GroupId) -> Result<(), RaftError> {
         let inner = &*self.inner;
         let started = inner.groups.lock().remove(&id);
@@ -354,7 +347,7 @@ impl Host {
         self.snapshots(id).remove_all().map_err(RaftError::disk(format!("remove snapshots of group {id}")))
     }
 
-    /// Lets go of the segments by which the log is too long.
+    /// Releases the oldest segments if the log exceeds its size limit.
     async fn trim(&self) {
         let Some(due) = self.inner.shared.extent().due else { return };
         let pinning = || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= due);
@@ -375,8 +368,8 @@ impl Host {
         }
     }
 
-    /// Moves what groups still need after a snapshot (they have no majority, or a follower that is slow but steady) to the end
-    /// of the log: the oldest first, and no more than half a segment for each new one, so that moving never feeds itself.
+    /// Rewrites entries still needed after a snapshot (no quorum, or a slow but steady follower) at the end of the log,
+    /// oldest first. Moves at most half a segment per new segment, so that it cannot keep triggering itself.
     async fn carry_over(&self, stuck: &[Arc<GroupLog>], due: u64) -> io::Result<()> {
         let mut budget = self.inner.options.segment_bytes / 2;
         while let Some(oldest) = stuck.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= due) {
@@ -401,34 +394,34 @@ impl Host {
         self.inner.shared.extent().live_bytes
     }
 
-    /// The time on the clock of this machine, milliseconds since the Unix epoch.
+    /// This machine's clock, in milliseconds since the Unix epoch.
     pub fn machine_ms(&self) -> i64 {
         self.inner.shared.clock.machine_ms()
     }
 
-    /// Whether the log waits for disk space: reads work, proposals are refused.
+    /// Whether the log is waiting for disk space: reads work, proposals are rejected.
     pub fn is_stalled(&self) -> bool {
         self.inner.shared.is_stalled()
     }
 
-    /// Resolves, with the reason, when the node must stop: the log failed or a state machine did.
+    /// Resolves with the cause when the log or a state machine has failed and the node must stop.
     pub async fn fatal(&self) -> RaftError {
         RaftError::fatal(self.inner.shared.failed().await)
     }
 
-    /// Whether other nodes may hand leads over to this one: from when it takes writes until it stops.
+    /// Whether leadership may be transferred to this node: true from when it accepts writes until it stops.
     pub fn takes_leads(&self) -> bool {
         self.inner.takes_leads.load(Ordering::Relaxed)
     }
 
-    /// Says so; before, it does not.
+    /// Sets [`Host::accepts_leadership`], which is initially false.
     pub fn take_leads(&self, takes: bool) {
         self.inner.takes_leads.store(takes, Ordering::Relaxed);
     }
 
     /// Stops all groups and closes the log.
     pub async fn shutdown(&self) {
-        // A replica that waits for disk space would never end.
+        // Otherwise a replica that is waiting for disk space would never stop.
         self.inner.shared.stopping.store(true, Ordering::Relaxed);
         if let Some(trimmer) = self.inner.trimmer.lock().take() {
             trimmer.abort();
@@ -446,7 +439,6 @@ impl Host {
     }
 }
 
-/// openraft's settings.
 fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
     let config = Config {
         cluster_name: "metrolith".into(),
@@ -454,7 +446,7 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         heartbeat_min_interval: Some(options.heartbeat_ms * 2 / 5),
         election_timeout_min: options.election_ms.0,
         election_timeout_max: options.election_ms.1,
-        // `heartbeat` sends those of all groups at once.
+        // The `heartbeat` module triggers the heartbeats of all groups together.
         enable_heartbeat: false,
         // Our own triggers count bytes; openraft's count entries.
         snapshot_policy: SnapshotPolicy::Never,
@@ -462,16 +454,16 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         replication_lag_threshold: u64::MAX,
         max_payload_entries: 4096,
         enable_pre_vote: Some(true),
-        // A restarted leader that resumes in its old term answers reads from a state that may have gone back.
+        // A restarted leader that resumed its old term could serve reads from a regressed state.
         enable_leader_restore: Some(false),
-        // Groups of one need no ticks; `tick_when_not_alone` starts them.
+        // Single-replica groups need no ticks; `tick_when_not_alone` enables them.
         enable_tick: false,
         ..Config::default()
     };
     config.validate().map_err(|e| RaftError::fatal(format!("BUG: raft settings: {e}")))
 }
 
-/// Lets a group of one lead itself; others begin to tick.
+/// Initialises the group if necessary, then elects a sole replica or enables ticks.
 async fn wake(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(), RaftError> {
     let (id, raft) = (group.id(), &group.inner.raft);
     let failed = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
@@ -494,7 +486,7 @@ async fn wake(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(),
         raft.runtime_config().tick(true);
         return Ok(());
     }
-    raft.wait(Some(LEAD_TIMEOUT)).state(ServerState::Leader, "lead itself").await.map_err(|e| failed(&e))?;
+    raft.wait(Some(LEAD_TIMEOUT)).state(ServerState::Leader, "become leader").await.map_err(|e| failed(&e))?;
     group.read_index().await?;
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! What one group has in the log: where each entry lies, the newest ones in memory.
+//! The in-memory index of one group's log: the location of each entry, and a cache of the newest entries.
 //!
-//! *Invariants:* entries are contiguous from `first`. An entry is in memory, or has a place in a segment, or both. Slots
-//! removed by a truncation or purge travel to the writer and are dropped there once the record of it is durable: until
+//! *Invariants:* entries are contiguous from `first`. Every entry is cached, stored in a segment, or both. Slots
+//! removed by a truncation or purge are passed to the writer, which drops them once that operation is durable; until
 //! then they pin their segments.
 //!
-//! *Not here:* the bytes of entries on disk (`segment`, `frame`), writing them (`writer`).
+//! *Not here:* the on-disk format (`segment`, `frame`), writing (`writer`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,10 +17,9 @@ use tokio::time::Instant;
 use super::segment::Segment;
 use super::types::{Entry, GroupId, LeaderId, LogId, Vote, next_index};
 
-/// How long a replica that was sent a snapshot has at least for the entries that follow it.
+/// Minimum time that a replica has after a snapshot transfer to fetch the following entries.
 const READ_ON: Duration = Duration::from_secs(10);
 
-/// Where a frame lies.
 #[derive(Clone)]
 pub(crate) struct Place {
     pub(crate) segment: Arc<Segment>,
@@ -29,7 +28,7 @@ pub(crate) struct Place {
     pub(crate) len: u32,
 }
 
-/// One entry.
+/// The index record of one log entry.
 pub(crate) struct Slot {
     pub(crate) leader: LeaderId,
     pub(crate) cached: Option<Entry>,
@@ -42,20 +41,20 @@ pub(crate) struct GroupLog {
     /// This node's replica of the group.
     pub(crate) replica: u64,
     pub(crate) state: Mutex<GroupState>,
-    /// One more than the last index durable here.
+    /// One past the last locally durable index.
     flushed: AtomicU64,
-    /// Replicas whose log ends before this index get no entries but a snapshot.
+    /// Replicas whose log ends before this index receive a snapshot instead of entries.
     left_behind: AtomicU64,
-    /// What was to be let go of the last time that somebody still read it.
+    /// The target index of the last purge that a reading follower blocked.
     released: AtomicU64,
-    /// Entries before this index are applied, and there is no other replica that could ask for them.
+    /// Entries before this index are applied, and no other replica exists that could need them.
     unread: AtomicU64,
-    /// Replicas that are sent a snapshot: the last index that it covers, and until when they need what follows it.
+    /// Per snapshot recipient: the snapshot's last index, and until when the following entries are retained.
     sent_to: Mutex<BTreeMap<u64, (u64, Option<Instant>)>>,
 }
 
-/// Entries after a snapshot stay as long as it is sent, and as long again: without them the next snapshot would be due at once,
-/// and a replica that takes longer for one than the log is long would get nothing else for ever.
+/// Retains the entries after a snapshot during its transfer, and for as long again. Otherwise a replica whose transfer
+/// outlasts the log's retention would need another snapshot straight away, and would never catch up.
 pub(crate) struct Kept {
     log: Arc<GroupLog>,
     replica: u64,
@@ -73,10 +72,10 @@ impl Drop for Kept {
     }
 }
 
-/// The part of a group's log that changes.
+/// The mutable part of a group's log.
 #[derive(Default)]
 pub(crate) struct GroupState {
-    /// Durable.
+    /// The last durable vote.
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     /// `committed` has moved since it was last written.
@@ -93,46 +92,46 @@ impl GroupLog {
         Arc::new(Self { id, replica, state: Mutex::new(state), flushed, left_behind, released, unread, sent_to })
     }
 
-    /// Notes that this is the only replica and has applied everything before `next`.
+    /// Records that this is the only replica and has applied everything before `next`.
     pub(crate) fn applied_alone(&self, next: u64) {
         self.unread.store(next, Ordering::Relaxed);
     }
 
-    /// Whether an entry is needed in memory: by the state machine or by followers.
+    /// Whether the state machine or a follower may still read the entry.
     pub(crate) fn is_read(&self, index: u64) -> bool {
         index >= self.unread.load(Ordering::Relaxed)
     }
 
-    /// Entries up to `index` are to go, but somebody still reads them. Who has not got beyond what was to go the last time gets no
-    /// more of them but a snapshot; the others have until the next time.
+    /// Records that a reading follower blocks the purge up to `index`. Followers still behind the previous blocked
+    /// purge now receive a snapshot instead of entries; the others have until the next call.
     pub(crate) fn leave_behind(&self, index: u64) {
         self.left_behind.store(self.released.swap(index, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Keeps what follows a snapshot while a replica is sent it.
+    /// Retains the entries after a snapshot while it is being sent to `replica`.
     pub(crate) fn keep_for(self: &Arc<Self>, replica: u64, covered: Option<&LogId>) -> Kept {
         self.sent_to.lock().insert(replica, (covered.map_or(0, LogId::index), None));
         Kept { log: self.clone(), replica, begun: Instant::now(), was_sent: false }
     }
 
-    /// The last entry that nobody needs who is being sent a snapshot; `None` while nobody is.
+    /// The index after which snapshot recipients need entries; `None` if there are no recipients.
     pub(crate) fn needed_after(&self) -> Option<u64> {
         let (mut sent_to, now) = (self.sent_to.lock(), Instant::now());
         sent_to.retain(|_, (_, until)| until.is_none_or(|until| until > now));
         sent_to.values().map(|(covered, _)| *covered).min()
     }
 
-    /// Whether a replica is to get the entries after `last`.
+    /// Whether a replica whose log ends at `last` should receive entries rather than a snapshot.
     pub(crate) fn is_kept_for(&self, last: Option<&LogId>) -> bool {
         last.map_or(0, LogId::index) >= self.left_behind.load(Ordering::Relaxed)
     }
 
-    /// The last index durable here.
+    /// The last locally durable index.
     pub(crate) fn flushed(&self) -> Option<u64> {
         self.flushed.load(Ordering::Acquire).checked_sub(1)
     }
 
-    /// Entries that lie in segments up to `segment`, and where: about `budget` bytes of them, but at least one.
+    /// Locates the entries in segments up to `segment`: about `budget` bytes of them, but at least one.
     pub(crate) fn stored_up_to(&self, segment: u64, budget: usize) -> Vec<(LogId, Place)> {
         let state = self.state.lock();
         let stored = state.slots.iter().enumerate().filter_map(|(at, slot)| {
@@ -147,14 +146,14 @@ impl GroupLog {
         stored.take_while(fits).collect()
     }
 
-    /// The number of the oldest segment this group needs; the greatest one if it needs none.
+    /// The number of the oldest segment this group needs; `u64::MAX` if it needs none.
     pub(crate) fn oldest_segment(&self) -> u64 {
         let state = self.state.lock();
         let places = state.slots.iter().filter_map(|slot| slot.place.as_ref());
         places.map(|place| place.segment.number).min().unwrap_or(u64::MAX)
     }
 
-    /// Notes where an entry was written, durably; the last place counts.
+    /// Records where an entry was durably written, replacing any earlier location.
     pub(crate) fn written(&self, id: &LogId, place: Place) {
         let mut state = self.state.lock();
         if let Some(slot) = state.slot_mut(id.index())
@@ -165,12 +164,12 @@ impl GroupLog {
         self.flushed.fetch_max(id.index() + 1, Ordering::AcqRel);
     }
 
-    /// Notes that everything after `last` is gone.
+    /// Records that the entries after `last` were truncated.
     pub(crate) fn truncated(&self, last: Option<&LogId>) {
         self.flushed.fetch_min(next_index(last), Ordering::AcqRel);
     }
 
-    /// Notes that everything up to `upto` is gone: it is durable elsewhere.
+    /// Records that the entries up to `upto` were purged; a snapshot keeps them durable.
     pub(crate) fn purged(&self, upto: &LogId) {
         self.flushed.fetch_max(upto.index() + 1, Ordering::AcqRel);
     }
@@ -187,7 +186,7 @@ impl GroupLog {
 }
 
 impl GroupState {
-    /// The last entry's id, or the purged one's.
+    /// The id of the last entry, or of the last purged entry if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         match self.slots.back() {
             Some(slot) => Some(LogId::new(slot.leader, self.first + self.slots.len() as u64 - 1)),
@@ -199,7 +198,7 @@ impl GroupState {
         next_index(self.last().as_ref())
     }
 
-    /// The id of an entry, or of the last purged one.
+    /// The id of the entry at `index`, if it is in the log or is the last purged entry.
     pub(crate) fn id_at(&self, index: u64) -> Option<LogId> {
         let slot = index.checked_sub(self.first).and_then(|at| self.slots.get(at as usize));
         slot.map(|slot| LogId::new(slot.leader, index)).or(self.purged.filter(|purged| purged.index() == index))
@@ -210,7 +209,7 @@ impl GroupState {
         self.slots.get_mut(usize::try_from(at).ok()?)
     }
 
-    /// Appends an entry; `Err` with the index wanted instead if that would leave a hole or overwrite.
+    /// Appends an entry. Returns the expected index as an error if `index` would leave a gap or overwrite an entry.
     pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), u64> {
         if self.slots.is_empty() {
             self.first = index;

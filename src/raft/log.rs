@@ -1,9 +1,16 @@
-//! The shared log of a node: opened once, written by one thread, read by everybody.
+//! The write-ahead log that all groups of a node share: one writer thread, any number of readers.
 //!
-//! *Invariants:* entries are readable once [`Log::append`] returned, durable once its callback was called. The first failure
-//! of the disk is kept and answers everything after it.
+//! *Terms:* the log is *stalled* while it waits for disk space.
 //!
-//! *Not here:* what the entries mean; when to snapshot (`host`).
+//! *Flow:*
+//! 1. An append caches its entries in the group's index and queues them for the writer.
+//! 2. The writer syncs them, records their locations and runs the callback.
+//! 3. Reads use the cache, or the segment once an entry has been evicted.
+//!
+//! *Invariants:* entries are readable once [`Log::append`] returns, and durable once its callback runs. The first disk
+//! failure is stored, and every later write fails with it.
+//!
+//! *Not here:* the meaning of entries, when to snapshot (`host`).
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -27,10 +34,10 @@ use super::types::{Entry, GroupId, LogId, Vote, next_index};
 use super::writer::{Done, FULL_DISK_RETRY, Op, What, Writer, WriterOptions};
 use crate::env::{Clock, Disk};
 
-/// Most bytes of entries carried over at once.
+/// Maximum bytes of entries carried over at once.
 const CARRIED_BYTES: usize = 1 << 20;
 
-/// What the writer shares with everybody.
+/// State shared by the writer, the host and the groups.
 pub(crate) struct Shared {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
@@ -38,16 +45,16 @@ pub(crate) struct Shared {
     stalled: AtomicBool,
     pub(crate) stopping: AtomicBool,
     extent: Mutex<Extent>,
-    /// Told when a segment was begun.
+    /// Notified when a new segment is started.
     pub(crate) grown: Notify,
 }
 
-/// The segments there are.
+/// The log's newest segment and total size.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Extent {
     pub(crate) newest: u64,
     pub(crate) live_bytes: u64,
-    /// Up to this one they must go for the log to be short enough.
+    /// Segments up to this number must be deleted to meet the size limit.
     pub(crate) due: Option<u64>,
 }
 
@@ -64,12 +71,12 @@ impl Shared {
         })
     }
 
-    /// Why everything fails, if it does.
+    /// The fatal failure, if one has occurred.
     pub(crate) fn fatal(&self) -> Option<String> {
         self.fatal.borrow().clone()
     }
 
-    /// The first failure is kept.
+    /// Reports a fatal failure; only the first is stored.
     pub(crate) fn fail(&self, reason: String) {
         tracing::error!(reason, "the log or one of its groups failed, the node must stop");
         self.fatal.send_if_modified(|kept| {
@@ -103,7 +110,7 @@ impl Shared {
         }
     }
 
-    /// Runs `attempt` until it does not fail for lack of space; the log only stands still meanwhile. Blocks.
+    /// Retries `attempt` while the disk is full, marking the log as stalled. Blocks.
     pub(crate) fn wait_for_space<T>(&self, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         loop {
             match attempt() {
@@ -144,13 +151,13 @@ pub(crate) struct Log {
     groups: Mutex<HashMap<GroupId, Arc<GroupLog>>>,
     queue: Mutex<Option<mpsc::Sender<Op>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
-    /// Where the writer is a task: tells it that something is queued.
+    /// Wakes the writer when it runs as a task (in simulations).
     wake: Option<Arc<Notify>>,
     pub(crate) shared: Arc<Shared>,
 }
 
 impl Log {
-    /// Opens the log in `dir`, which it makes if need be. Blocks while the segments are read.
+    /// Opens the log in `dir`, creating the directory if necessary. Blocks while reading the segments.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
@@ -165,7 +172,7 @@ impl Log {
         if recovered.cut_bytes > 0 {
             tracing::info!(
                 bytes = recovered.cut_bytes,
-                "cut a write that is not whole from the end of the log: the node was killed during it, or it is damaged"
+                "truncated an incomplete write at the end of the log: the node was killed mid-write, or it is corrupt"
             );
         }
         let groups = recovered.groups;
@@ -191,12 +198,11 @@ impl Log {
         }))
     }
 
-    /// A group that is in the log.
     pub(crate) fn group(&self, id: GroupId) -> Option<Arc<GroupLog>> {
         self.groups.lock().get(&id).cloned()
     }
 
-    /// All groups in the log, by id.
+    /// All groups in the log, sorted by id.
     pub(crate) fn groups(&self) -> Vec<Arc<GroupLog>> {
         let mut all: Vec<_> = self.groups.lock().values().cloned().collect();
         all.sort_unstable_by_key(|g| g.id);
@@ -207,7 +213,7 @@ impl Log {
     pub(crate) async fn create_group(&self, id: GroupId, replica: u64) -> io::Result<Arc<GroupLog>> {
         let group = GroupLog::new(id, replica, GroupState::default());
         if self.groups.lock().contains_key(&id) {
-            return Err(io::Error::other(format!("group {id} is there already")));
+            return Err(io::Error::other(format!("group {id} already exists")));
         }
         self.write(&group, What::Created).await?;
         self.groups.lock().insert(id, group.clone());
@@ -228,7 +234,7 @@ impl Log {
         self.write(group, What::Vote(vote)).await
     }
 
-    /// Appends entries: readable when it returns, durable when `done` is told.
+    /// Appends entries. They are readable on return, and durable when `done` is notified.
     pub(crate) fn append(&self, group: &Arc<GroupLog>, entries: Vec<Entry>, done: Done) -> io::Result<()> {
         {
             let mut state = group.state.lock();
@@ -236,7 +242,7 @@ impl Log {
                 let leader = *entry.log_id.committed_leader_id();
                 let slot = Slot { leader, cached: Some(entry.clone()), place: None };
                 state.push(entry.log_id.index(), slot).map_err(|want| {
-                    io::Error::other(format!("BUG: append entry {} where {want} belongs", entry.log_id.index()))
+                    io::Error::other(format!("BUG: append entry {}, expected index {want}", entry.log_id.index()))
                 })?;
             }
             self.send(Op { group: group.clone(), what: What::Append(entries), done })
@@ -249,9 +255,9 @@ impl Log {
         self.send(Op { group: group.clone(), what: What::TruncateAfter(last, slots), done: Done::Nobody })
     }
 
-    /// Begins the log after a snapshot that does not follow from it. When another node's is taken over that is done as well, but
-    /// the power may go when the snapshot is on disk already, and the log as it was. openraft goes by terms and would take a log
-    /// that ends before the snapshot, in a higher term, for the longer one.
+    /// Resets the log to start after a snapshot whose last entry it lacks. Installing a received snapshot does this
+    /// too, but power may fail after the snapshot is durable and before the log is reset. openraft compares terms
+    /// first, so it would prefer a log that ends before the snapshot but in a higher term.
     pub(crate) fn agree_with(&self, group: &Arc<GroupLog>, snapshot: LogId) -> io::Result<()> {
         let state = group.state.lock();
         let (holds, purged) = (state.id_at(snapshot.index()) == Some(snapshot), state.purged);
@@ -263,23 +269,23 @@ impl Log {
         self.purge(group, snapshot)
     }
 
-    /// Forgets entries up to `upto`; their segments stay until that is durable.
+    /// Purges entries up to `upto`; their segments stay until the purge is durable.
     pub(crate) fn purge(&self, group: &Arc<GroupLog>, upto: LogId) -> io::Result<()> {
         let slots = group.state.lock().purge(upto);
         self.send(Op { group: group.clone(), what: What::Purged(upto, slots), done: Done::Nobody })
     }
 
-    /// Writes again what a group needs of segments up to `segment`, or about as much of it as `budget` says, a megabyte at most; the
-    /// bytes, zero when there was nothing. Blocks a little while it reads.
+    /// Rewrites a group's entries from segments up to `segment` at the end of the log: about `budget` bytes, at most 1
+    /// MiB. Returns the bytes written, or 0 if there were no such entries. Blocks briefly while reading.
     pub(crate) async fn carry_over(&self, group: &Arc<GroupLog>, segment: u64, budget: u64) -> io::Result<u64> {
         let stored = group.stored_up_to(segment, CARRIED_BYTES.min(budget as usize));
         let read = stored.iter().map(|(id, place)| self.read_stored(group.id, id, place));
         let mut entries = read.collect::<io::Result<Vec<Entry>>>()?;
-        // The segment can go with the very commit that makes the copies durable.
+        // Unpin the segment, so that the commit that makes the copies durable can delete it.
         drop(stored);
         let (tell, told) = oneshot::channel();
         let bytes = {
-            // Nothing is truncated from here on until it is in the queue: it would come back at the next start.
+            // Hold the lock until the copies are queued, or an entry truncated meanwhile would reappear on restart.
             let state = group.state.lock();
             entries.retain(|entry| state.id_at(entry.log_id.index()) == Some(entry.log_id));
             if entries.is_empty() {
@@ -293,14 +299,14 @@ impl Log {
         Ok(bytes)
     }
 
-    /// Notes what is committed; written with the next group commit.
+    /// Records the commit index, which is written with the next group commit.
     pub(crate) fn save_committed(group: &GroupLog, committed: Option<LogId>) {
         let mut state = group.state.lock();
         state.committed = committed;
         state.committed_is_new = true;
     }
 
-    /// Reads entries `from..to` that are there, at most about `budget` bytes but at least one.
+    /// Reads the available entries in `from..to`: about `budget` bytes at most, but at least one entry.
     pub(crate) fn read(&self, group: &GroupLog, from: u64, to: u64, budget: usize) -> io::Result<Vec<Entry>> {
         enum Found {
             Cached(Entry),
@@ -318,7 +324,7 @@ impl Log {
                     (None, Some(place)) => {
                         (Found::Stored(LogId::new(slot.leader, index), place.clone()), place.len as usize)
                     }
-                    (None, None) => return Err(io::Error::other(format!("BUG: entry {index} is nowhere"))),
+                    (None, None) => return Err(io::Error::other(format!("BUG: entry {index} has no location"))),
                 };
                 bytes += size;
                 if bytes > budget && !found.is_empty() {
@@ -360,11 +366,11 @@ impl Log {
         io::Error::other(self.shared.fatal().unwrap_or_else(|| "log is closed".into()))
     }
 
-    /// Writes what is queued and stops the writer. Blocks until it has, if the writer is a thread.
+    /// Flushes the queue and stops the writer. If the writer is a thread, blocks until it exits.
     pub(crate) fn close(&self) {
         self.shared.stopping.store(true, Ordering::Relaxed);
         for group in self.groups() {
-            // An error here only loses commit indexes, which the next start finds again.
+            // An error here only loses commit indexes, which are recovered after the next start.
             drop(self.send(Op { group, what: What::Flush, done: Done::Nobody }));
         }
         drop(self.queue.lock().take());
@@ -378,13 +384,13 @@ impl Log {
         }
     }
 
-    /// The last log id and the purged one.
+    /// Returns the last log id and the last purged log id.
     pub(crate) fn bounds(group: &GroupLog) -> (Option<LogId>, Option<LogId>) {
         let state = group.state.lock();
         (state.last(), state.purged)
     }
 
-    /// Entries of a group that are durable and not below `applied`.
+    /// The number of durable entries after `applied`.
     pub(crate) fn lag(group: &GroupLog, applied: Option<&LogId>) -> u64 {
         group.flushed().map_or(0, |last| last + 1).saturating_sub(next_index(applied))
     }

@@ -1,9 +1,9 @@
-//! openraft's view of a state machine: applies entries in order, and keeps its snapshots on disk.
+//! Adapts a state machine to openraft: applies entries in order and stores snapshots on disk.
 //!
-//! *Invariants:* what was applied, and under which membership, moves together with the state. A snapshot's view is captured
-//! between two entries; writing it happens on a blocking thread.
+//! *Invariants:* the applied log id and the membership change together with the state. A snapshot is captured between
+//! two entries and written on a blocking thread.
 //!
-//! *Not here:* what entries mean (`ingest`, `meta`), snapshot files (`snapshot`).
+//! *Not here:* the meaning of entries (`ingest`, `meta`), snapshot files (`snapshot`).
 
 use std::io::{self, BufReader, Read};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use super::types::{Command, LeaderId, LogId, Payload, Peer, SnapshotMeta, Stored
 
 pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, Peer, SnapshotFile>;
 
-/// How far a group's state machine is; shared with the group's handle.
+/// The applied index of a state machine, shared with the group's handle.
 #[derive(Default)]
 pub(crate) struct Applied {
     /// One more than the last applied index.
@@ -39,7 +39,7 @@ impl Applied {
 
 /// A state machine with its snapshots.
 pub(crate) struct Machine {
-    /// A mutex only to be `Sync`, as openraft asks; never contended.
+    /// The mutex only provides `Sync`, which openraft requires; it is never contended.
     inner: Mutex<Box<dyn StateMachine>>,
     group: Arc<GroupLog>,
     shared: Arc<Shared>,
@@ -122,7 +122,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 }
             };
             self.last = Some(entry.log_id);
-            // Before the answer: who was answered finds the index applied.
+            // Publish the applied index first, so that the proposer sees it on receiving the reply.
             self.progress();
             self.shared.metrics.applied.inc();
             if let Some(responder) = responder {
@@ -161,7 +161,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// Another node's snapshot may have come while one was made here that is older.
+/// Replaces the current snapshot unless it is newer: one may have been received while a local one was being built.
 fn renew(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
     let mut current = current.lock();
     if current.as_ref().is_none_or(|current| current.meta.last_log_id <= made.meta.last_log_id) {
@@ -169,9 +169,9 @@ fn renew(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
     }
 }
 
-/// A view of a state on its way to disk.
+/// A captured state that has yet to be written to disk.
 pub(crate) struct Builder {
-    /// A mutex only to be `Sync`, as openraft asks.
+    /// The mutex only provides `Sync`, which openraft requires.
     writer: Mutex<Option<io::Result<SnapshotWriter>>>,
     meta: SnapshotMeta,
     snapshots: Snapshots,

@@ -1,9 +1,9 @@
-//! Who is in a group, and changing that.
+//! Reads and changes the membership of a group.
 //!
-//! *Invariants:* every step may be repeated, and only the leader takes one. Voters change in one joint step at a time, which
-//! ends with exactly the voters asked for; who is dropped leaves the group altogether.
+//! *Invariants:* every step is idempotent and runs only on the leader. Voters change in one joint-consensus step at a
+//! time, which ends with exactly the requested voters. A removed voter leaves the group entirely.
 //!
-//! *Not here:* who should be in it (`meta::placement`), in which order to get there (`meta::membership`).
+//! *Not here:* the desired membership (`meta::placement`), the order of the steps (`meta::membership`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -18,20 +18,19 @@ use super::group::Group;
 use super::types::{Peer, ReplicaId, StoredMembership, TypeConfig};
 use crate::model::NodeId;
 
-/// Entries that a learner may be behind and still count as having caught up: the leader goes on while it is asked.
+/// Maximum lag, in entries, of a replica that counts as caught up. Not zero, because the leader keeps appending.
 const CAUGHT_UP: u64 = 64;
 
-/// How long a voter may take to lead before it is asked again.
+/// Interval at which an unfinished leadership transfer is retried.
 const TRANSFER_AGAIN: Duration = Duration::from_millis(500);
 
-/// Who is in a group.
+/// The membership of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Who votes; of both sides while the voters are being changed.
+    /// During joint consensus, the union of both voter sets.
     pub voters: BTreeMap<ReplicaId, NodeId>,
-    /// Who only follows.
     pub learners: BTreeMap<ReplicaId, NodeId>,
-    /// Those whose majority decides: two sets while the voters are being changed.
+    /// The sets that must each provide a majority: two during joint consensus, otherwise one.
     pub sides: Vec<BTreeSet<ReplicaId>>,
 }
 
@@ -54,7 +53,7 @@ fn members_in(stored: &StoredMembership) -> Members {
 }
 
 impl Group {
-    /// Who leads, as far as this replica knows.
+    /// The current leader, according to this replica.
     pub fn leader(&self) -> Option<(ReplicaId, NodeId)> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -63,13 +62,13 @@ impl Group {
         members.get_node(&leader).map(|peer| (ReplicaId(leader), peer.node))
     }
 
-    /// Who is in the group, as far as this replica knows.
+    /// The latest membership on this replica, which may be uncommitted.
     pub fn members(&self) -> Members {
         members_in(&self.inner.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    /// Who is in the group for certain; `None` while a change may still be lost with its leader. Who left by such a change
-    /// and took that for final would be missing after it, with all that it promised.
+    /// The committed membership; `None` while a change is uncommitted and could be lost with its leader. A replica that
+    /// deleted itself because of such a change would remain a member, with its vote and entries gone.
     pub fn decided_members(&self) -> Option<Members> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -77,13 +76,13 @@ impl Group {
         is_decided.then(|| members_in(&metrics.committed_membership_config))
     }
 
-    /// Who is in the group for certain, if this replica leads it.
+    /// The committed membership, if this replica is the confirmed leader.
     pub async fn led_members(&self) -> Option<Members> {
         self.lead_read_index().await.ok()?;
         self.decided_members()
     }
 
-    /// Whether a replica is in the group, as far as this one knows.
+    /// Whether `replica` is in this replica's latest membership.
     pub fn has_member(&self, replica: ReplicaId) -> bool {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -97,7 +96,7 @@ impl Group {
         metrics.membership_config.membership().nodes().nth(1).is_some()
     }
 
-    /// Whether this replica votes, as far as it knows: one that still catches up, or was never let in, does not.
+    /// Whether this replica is a voter in its latest membership; `false` while it is a learner or not yet added.
     pub fn votes(&self) -> bool {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -105,7 +104,7 @@ impl Group {
         sides.iter().any(|side| side.contains(&self.replica().0))
     }
 
-    /// Which replicas follow this leader closely; none if it does not lead.
+    /// The replicas that have caught up with this leader; empty on a non-leader.
     pub fn caught_up(&self) -> BTreeSet<ReplicaId> {
         let metrics = self.inner.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -115,7 +114,7 @@ impl Group {
         replication.iter().filter(|(_, reached)| close(reached)).map(|(id, _)| ReplicaId(*id)).collect()
     }
 
-    /// How long each replica has not answered this leader, `None` if it never did; nothing if it does not lead.
+    /// Time since each replica last responded to this leader (`None` if it never has); empty on a non-leader.
     pub fn silent_for(&self) -> BTreeMap<ReplicaId, Option<Duration>> {
         let metrics = self.inner.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -123,54 +122,54 @@ impl Group {
         heard.iter().map(|(id, at)| (ReplicaId(*id), at.map(|at| at.elapsed()))).collect()
     }
 
-    /// Which replicas never answered this leader; none if it does not lead.
+    /// The replicas that have never responded to this leader; empty on a non-leader.
     pub fn unheard(&self) -> BTreeSet<ReplicaId> {
         self.silent_for().into_iter().filter(|(_, silent)| silent.is_none()).map(|(replica, _)| replica).collect()
     }
 
-    /// Adds a replica that follows; it is sent what it lacks from now on.
+    /// Adds a learner and starts replicating to it.
     pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Changed {
         self.change(ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Peer { node })])), true).await
     }
 
-    /// Makes exactly these replicas, which are in the group, its voters. Who voted and is not among them leaves the group.
+    /// Replaces the voters with `voters`, which must already be members. Other voters leave the group.
     pub async fn change_voters(&self, voters: &BTreeSet<ReplicaId>) -> Changed {
         let voters = voters.iter().map(|id| id.0).collect();
         self.change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    /// Removes replicas that follow.
     pub async fn remove_learners(&self, learners: &BTreeSet<ReplicaId>) -> Changed {
         self.change(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect()), false).await
     }
 
-    /// Whether this replica has neither voted nor got an entry: the power may have gone while it was made.
+    /// Whether this replica has neither a vote nor an entry, as after a power failure during its creation.
     pub fn is_blank(&self) -> bool {
         let state = self.inner.log.state.lock();
         state.vote.is_none() && state.last().is_none()
     }
 
-    /// Tells a blank replica who the first of its group are; nothing happens to one that knows more.
+    /// Gives a blank replica the initial members of its group; does nothing if the replica is initialised.
     pub async fn found(&self, members: &BTreeMap<ReplicaId, Peer>) -> Changed {
         self.initialize(members.iter().map(|(replica, peer)| (replica.0, *peer)).collect()).await
     }
 
-    /// Begins an election by itself.
+    /// Stores the initial members, which also starts an election.
     pub(super) async fn initialize(&self, members: BTreeMap<u64, Peer>) -> Changed {
         use openraft::errors::{InitializeError, RaftError as Failed};
         match self.inner.raft.initialize(members).await {
-            // Another of the first replicas was quicker: its entries are here already.
+            // `NotAllowed`: another initial member was faster and has already replicated to this one.
             Ok(()) | Err(Failed::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(Failed::Fatal(e)) => Err(self.fatal(&e)),
             Err(e) => Err(RaftError::fatal(format!("start group {}: {e}", self.id()))),
         }
     }
 
-    /// Asks a voter to take over, and tells the others; whether it does shows later. Until somebody does, this replica takes
-    /// no proposals and sends no heartbeats, which silent replicas do not miss: they are told again.
+    /// Starts a leadership transfer to the voter `to` and notifies the others, without waiting for the result. Until it
+    /// completes, this replica accepts no proposals and sends no heartbeats. Quiesced replicas would not notice that,
+    /// so the request is retried.
     pub async fn transfer_leader(&self, to: ReplicaId) -> Changed {
         if to == self.replica() {
-            // It would wait for itself without end.
+            // A transfer to itself would never complete.
             return Ok(());
         }
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|e| self.fatal(&e))?;
@@ -195,7 +194,7 @@ impl Group {
 
     async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> Changed {
         use openraft::errors::RaftError as Failed;
-        // Its lease may have expired while nothing was written.
+        // The leader lease may have expired while the group was idle.
         self.lead_read_index().await?;
         match self.inner.raft.change_membership(change, retain).await {
             Ok(_) => Ok(()),

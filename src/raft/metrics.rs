@@ -1,4 +1,4 @@
-//! What the log and the groups tell about themselves.
+//! Metrics of the log and the groups.
 //!
 //! *Invariants:* handles are cheap to clone and to update: no lookup by label on a hot path.
 
@@ -8,10 +8,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Label set of figures kept per group.
+/// Label set of per-group metrics.
 pub(crate) type GroupLabels = [(&'static str, u64); 1];
 
-/// The module's metrics.
 #[derive(Clone)]
 pub struct Metrics {
     pub(crate) log_written: Counter,
@@ -30,7 +29,7 @@ pub struct Metrics {
     pub(crate) read_indexes: Counter,
     pub(crate) applied: Counter,
     pub(crate) apply_lag: Family<GroupLabels, Gauge>,
-    /// Groups that keep no clock, because nothing happens in them.
+    /// Number of quiesced groups.
     pub quiet_groups: Gauge,
     pub(crate) snapshots: Counter,
     pub(crate) snapshots_failed: Counter,
@@ -69,7 +68,7 @@ impl Metrics {
         let bytes = || Unit::Bytes;
         r.register_with_unit("log_written", "Bytes written to the log", bytes(), this.log_written.clone());
         r.register("log_entries", "Entries written to the log", this.log_entries.clone());
-        r.register_with_unit("log_fsync", "Time of one sync of the log", Unit::Seconds, this.log_fsync.clone());
+        r.register_with_unit("log_fsync", "Duration of a log fsync", Unit::Seconds, this.log_fsync.clone());
         r.register_with_unit("log_batch", "Size of one group commit", bytes(), this.log_batch_bytes.clone());
         r.register("log_batch_entries", "Entries in one group commit", this.log_batch_entries.clone());
         r.register("log_segments", "Segment files of the log", this.log_segments.clone());
@@ -77,13 +76,13 @@ impl Metrics {
         r.register_with_unit("log_cached", "Recent entries kept in memory", bytes(), this.log_cached.clone());
         r.register("log_stalled", "1 while the log waits for disk space", this.log_stalled.clone());
         r.register("log_reads", "Entries read back from segments", this.log_reads.clone());
-        r.register_with_unit("log_cut", "Bytes of torn commits cut at the start", bytes(), this.log_cut.clone());
+        r.register_with_unit("log_cut", "Torn bytes truncated at start-up", bytes(), this.log_cut.clone());
         r.register("proposals", "Entries proposed", this.proposals.clone());
-        r.register("proposals_failed", "Proposals answered with an error", this.proposals_failed.clone());
+        r.register("proposals_failed", "Proposals that returned an error", this.proposals_failed.clone());
         r.register("read_indexes", "Linearizable read barriers", this.read_indexes.clone());
         r.register("applied_entries", "Entries applied to state machines", this.applied.clone());
-        r.register("quiet_groups", "Groups of this node in which nothing happens", this.quiet_groups.clone());
-        r.register("apply_lag_entries", "Entries durable here, not yet applied", this.apply_lag.clone());
+        r.register("quiet_groups", "Quiesced (idle) groups on this node", this.quiet_groups.clone());
+        r.register("apply_lag_entries", "Entries durable on this node but not yet applied", this.apply_lag.clone());
         r.register("snapshots", "Snapshots written", this.snapshots.clone());
         r.register("snapshots_failed", "Snapshots that could not be written", this.snapshots_failed.clone());
         r.register_with_unit("snapshot_written", "Bytes of snapshots", bytes(), this.snapshot_bytes.clone());

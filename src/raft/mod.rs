@@ -1,11 +1,22 @@
 //! Raft: all groups of a node on one write-ahead log.
 //!
-//! A [`Host`] owns the log and the groups; a [`Group`] proposes entries and answers when they are durable on a majority
-//! and applied; a [`StateMachine`] is what they are applied to.
+//! A [`Host`] owns the log and the groups. A [`Group`] replicates entries and applies them to a [`StateMachine`].
 //!
-//! *Invariants:* only this module names openraft's types, and none of them is ever stored in an encoding of openraft's.
+//! *Terms:*
+//! - segment: one file of the log.
+//! - frame: one checksummed record in a segment.
+//! - group commit (batch): the frames, from any groups, that share one write and one sync.
+//! - checkpoint: a frame with a group's vote, purged id and committed id, written at the start of a segment.
 //!
-//! *Not here:* what entries mean (`ingest::shard`, `meta::state`); which groups exist and where (`meta`).
+//! *Flow:*
+//! 1. [`Group::propose`] passes an entry to openraft.
+//! 2. `writer` makes it durable while `transport` sends it to the followers.
+//! 3. Once it is durable on a majority, `machine` applies it and the proposer receives the reply.
+//! 4. When the log exceeds its limit, [`Host`] snapshots groups so that old segments can be deleted.
+//!
+//! *Invariants:* only this module uses openraft's types, and none of them is ever stored in an openraft encoding.
+//!
+//! *Not here:* the meaning of entries (`ingest::shard`, `meta::state`), which groups exist and where (`meta`).
 #![doc = include_str!("format.md")]
 
 mod activity;

@@ -1,16 +1,16 @@
-//! Spreads bytes over time, so that a snapshot on its way leaves disk and network to writes.
+//! Throttles snapshot transfers so that they leave disk and network bandwidth for writes.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Lets so many bytes pass in a second, whoever sends them.
+/// A limit on bytes per second, shared by all senders.
 #[derive(Default)]
 pub(crate) struct Pace {
-    /// 0: as many as come.
+    /// 0 means unlimited.
     bytes_per_second: u64,
-    /// When those that passed are paid for.
+    /// The earliest time at which the next sender may proceed.
     free_at: Mutex<Option<Instant>>,
 }
 
@@ -19,7 +19,7 @@ impl Pace {
         Self { bytes_per_second, free_at: Mutex::default() }
     }
 
-    /// Waits until what passed before is paid for.
+    /// Reserves time for `bytes` and waits until all earlier reservations have elapsed.
     pub(crate) async fn pass(&self, bytes: usize) {
         if self.bytes_per_second == 0 {
             return;
@@ -47,10 +47,10 @@ mod tests {
             }
         };
         futures::join!(send(), send());
-        // The last piece waits for the nine before it.
+        // The last chunk waits for the nine before it.
         assert_eq!(began.elapsed().as_millis(), 900);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let (idle, began) = (pace.pass(1).await, Instant::now());
-        assert_eq!((idle, began.elapsed()), ((), Duration::ZERO), "what was not used is not saved up");
+        assert_eq!((idle, began.elapsed()), ((), Duration::ZERO), "unused capacity does not accumulate");
     }
 }

@@ -1,11 +1,14 @@
-//! From segments back to groups, when the log is opened.
+//! Rebuilds the groups from the segments when the log is opened.
 //!
-//! *Invariants:* only the last segment may end in a torn group commit, which is cut; any other frame that does not verify
-//! is [`RaftError::Corrupt`], never skipped. A bad frame followed by a later group commit was durable once (a commit is
-//! written only after the one before was synced), so that is damage too, even in the last segment. A group may lack entries
-//! on the way, carried over into a later segment before theirs went; at the end it has all after its purged ones.
+//! *Invariants:*
+//! - Only the last segment may end in a torn group commit, which is truncated. Any other frame that fails verification
+//!   is [`RaftError::Corrupt`], never skipped.
+//! - A commit is written only after the previous one is synced. A bad frame followed by a later commit was therefore
+//!   once durable, and is corruption even in the last segment.
+//! - During replay a group may lack entries that were carried over to a later segment. At the end it must have every
+//!   entry after the last purged one.
 //!
-//! *Not here:* writing (`writer`), the bytes of a frame (`frame`).
+//! *Not here:* writing (`writer`), frame encoding (`frame`).
 
 use std::collections::hash_map;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -19,26 +22,27 @@ use super::log::Shared;
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{GroupId, LeaderId, LogId, Vote, next_index};
 
-/// A log as it was found.
+/// The state of the log after recovery.
 pub(crate) struct Recovered {
     pub(crate) groups: Vec<Arc<GroupLog>>,
     /// All segments, oldest first, with their lengths; none is written to any more.
     pub(crate) segments: Vec<(Arc<Segment>, u64)>,
     pub(crate) last_batch: u64,
-    /// Bytes of a torn group commit that were cut.
+    /// Bytes of a torn group commit that were truncated.
     pub(crate) cut_bytes: u64,
 }
 
-/// What the segments tell, up to where they are read.
+/// The state built from the frames replayed so far.
 #[derive(Default)]
 pub(crate) struct Replay {
     pub(crate) groups: HashMap<GroupId, Told>,
     pub(crate) last_batch: u64,
-    /// Groups whose state the segment that is being read has told: without that it could not be the oldest one kept.
+    /// Groups with a checkpoint or creation frame in the current segment. A segment needs one for each of its groups,
+    /// because it may become the oldest.
     pub(crate) told: HashSet<GroupId>,
 }
 
-/// A group as the segments tell it.
+/// The state of one group during replay.
 #[derive(Default)]
 pub(crate) struct Told {
     pub(crate) replica: u64,
@@ -48,7 +52,7 @@ pub(crate) struct Told {
     pub(crate) entries: BTreeMap<u64, Slot>,
 }
 
-/// Reads all segments, cuts a torn tail, and makes durable what is left; on a full disk that waits for space.
+/// Reads all segments, truncates a torn tail and makes the remainder durable. Waits for space if the disk is full.
 pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered, RaftError> {
     segments.remove_leftovers()?;
     let numbers = segments.numbers()?;
@@ -60,16 +64,16 @@ pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered,
         let corrupt = |reason: String| RaftError::corrupt(segments.path(number).display(), reason);
         let header = SegmentHeader::parse(&bytes).ok_or_else(|| corrupt("bad segment header".into()))?;
         if header.number != number {
-            return Err(corrupt(format!("segment says it is number {}", header.number)));
+            return Err(corrupt(format!("header has segment number {}", header.number)));
         }
         match previous {
             None => replay.last_batch = header.previous_batch,
             Some((before, _)) if before + 1 != number => {
-                return Err(corrupt(format!("the segment before it is missing, found {before}")));
+                return Err(corrupt(format!("the previous segment is missing, found {before}")));
             }
             Some((_, end)) if (end, replay.last_batch) != (header.previous_end, header.previous_batch) => {
                 return Err(corrupt(format!(
-                    "the segment before it ends at {end} in commit {}, should at {} in {}",
+                    "the previous segment ends at {end} in commit {}, expected {} in {}",
                     replay.last_batch, header.previous_end, header.previous_batch
                 )));
             }
@@ -80,7 +84,7 @@ pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered,
         let end = replay.segment(&segment, &bytes, expected_end).map_err(corrupt)?;
         let segment = if is_last {
             cut_bytes = trailing(&bytes[end..]);
-            // After a crash the tail may be readable yet not durable: a copy that was synced takes its place.
+            // After a crash the tail may be readable yet not durable, so replace the segment with a synced copy.
             let copy = shared.wait_for_space(|| segments.create(header, &bytes[HEADER..end], false));
             let what = format!("rewrite log segment {}", segments.path(number).display());
             let copy = Arc::new(copy.map_err(RaftError::disk(what))?);
@@ -101,19 +105,19 @@ pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered,
     Ok(Recovered { groups, segments: read, last_batch: replay.last_batch, cut_bytes })
 }
 
-/// Where the segment before `number` ends.
+/// The end offset of the segment before `number`.
 fn end_before(segments: &Segments, number: u64) -> Result<u64, RaftError> {
     let damaged = || RaftError::corrupt(segments.path(number).display(), "bad segment header");
     Ok(segments.header(number)?.ok_or_else(damaged)?.previous_end)
 }
 
-/// Bytes up to the last one that is not zero: what a torn commit left.
+/// The length of `bytes` without trailing zeros, which is the size of a torn commit's remains.
 pub(crate) fn trailing(bytes: &[u8]) -> u64 {
     bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at as u64 + 1)
 }
 
 impl Replay {
-    /// Applies a segment's frames; where they end.
+    /// Applies a segment's frames and returns their end offset.
     fn segment(&mut self, segment: &Arc<Segment>, bytes: &[u8], end: Option<u64>) -> Result<usize, String> {
         self.told.clear();
         let mut at = HEADER;
@@ -124,7 +128,7 @@ impl Replay {
                 let next = f.head.is_first_of_batch() && f.head.batch == self.last_batch + 1;
                 next || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
             };
-            // A frame whose padding is missing ends the file: torn like any other.
+            // A final frame without its padding also counts as torn.
             let whole = |f: &Frame<'_>| at + f.size <= bytes.len();
             let Some(frame) = frame.filter(fits).filter(whole) else {
                 return match end {
@@ -139,16 +143,16 @@ impl Replay {
         if end.is_some_and(|e| e as usize != at) { Err(format!("frames end at byte {at}, not {stop}")) } else { Ok(at) }
     }
 
-    /// Where the frame at byte `at` of a segment lies.
+    /// The location of the frame at byte `at` of a segment.
     pub(crate) fn place(segment: &Arc<Segment>, at: usize, frame: &Frame<'_>) -> Place {
         let len = (frame::HEADER + frame.payload.len()) as u32;
         Place { segment: Arc::clone(segment), offset: at as u64, len }
     }
 
-    /// The end of the log, if the bad frame at `at` is part of the last group commit: of the one before it, or its very
-    /// first frame (which may parse, its padding alone being torn).
+    /// Returns `at` as the end of the log if the bad frame there belongs to the last group commit. It may continue the
+    /// current commit or be the first frame of the next (which may even parse, if only its padding is torn).
     pub(crate) fn torn(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
-        // Payloads may look like frames, each a checksum over much of the segment: only what can be there is checked.
+        // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
         let possible = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
         let mut probe = at;
         while let Some(rest) = bytes.get(probe..).filter(|rest| rest.len() >= frame::HEADER) {
@@ -164,7 +168,7 @@ impl Replay {
         Ok(at)
     }
 
-    /// Says that the entries of a segment are in another file from now on.
+    /// Points the entries of segment `from` at its copy `to`.
     fn moved(&mut self, from: &Arc<Segment>, to: &Arc<Segment>) {
         for group in self.groups.values_mut() {
             let places = group.entries.values_mut().filter_map(|slot| slot.place.as_mut());
@@ -177,7 +181,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, frame: &Frame<'_>, place: Place) -> Result<(), String> {
         let head = &frame.head;
         if !head.is_possible() {
-            return Err("its numbers are higher than any log counts".into());
+            return Err("commit number, term or index is out of range".into());
         }
         match head.kind {
             Kind::GroupCreated => return self.create(head.group, head.replica()),
@@ -232,7 +236,7 @@ impl Replay {
 impl Told {
     fn enter(&mut self, id: LogId, place: Place) -> Result<(), String> {
         if id.index() < next_index(self.purged.as_ref()) {
-            // Written before a purge that ran ahead of it.
+            // The entry is covered by a purge that was replayed earlier.
             return Ok(());
         }
         let slot = Slot { leader: *id.committed_leader_id(), cached: None, place: Some(place) };
@@ -251,16 +255,16 @@ impl Told {
         }
     }
 
-    /// The group at the end of the log, which has no holes.
+    /// Returns the group's final state, or an error if its entries have a gap.
     fn settle(self) -> Result<GroupState, String> {
         let first = next_index(self.purged.as_ref());
         if let Some((want, found)) = (first..).zip(self.entries.keys()).find(|(want, found)| want != *found) {
-            return Err(format!("entry {want} is missing, {found} is there"));
+            return Err(format!("entry {want} is missing, found {found}"));
         }
         let slots = self.entries.into_values().collect();
         let mut state = GroupState { vote: self.vote, purged: self.purged, first, slots, ..Default::default() };
-        // The commit record may have reached the disk before the entries it is about, which are lost then, or before
-        // those that took the place of what is here. Which of these are committed is not known: a leader will say.
+        // A commit record may reach the disk before its entries, which may be lost or may have replaced the entries
+        // found here. The commit index is then unknown until a leader sends it.
         let here = self.committed.filter(|committed| state.id_at(committed.index()) == Some(*committed));
         state.committed = if self.committed.is_some() { here.or(state.purged) } else { None };
         Ok(state)
@@ -291,7 +295,7 @@ mod tests {
         };
         assert_eq!(settle(None, log_id(1, 1, 3)), log_id(1, 1, 3));
         assert_eq!(settle(None, log_id(2, 2, 3)), None, "another leader's entry");
-        assert_eq!(settle(None, log_id(1, 1, 9)), None, "one that was lost");
+        assert_eq!(settle(None, log_id(1, 1, 9)), None, "a lost entry");
         let purged = log_id(1, 1, 6);
         assert_eq!(settle(purged, log_id(2, 2, 8)), purged);
     }
@@ -300,7 +304,7 @@ mod tests {
     fn a_hole_is_damage_at_the_end_of_the_log_only() {
         assert!(told(None, [0, 1, 3]).settle().is_err());
         assert!(told(log_id(1, 1, 4), [6]).settle().is_err());
-        // The segments of 125 to 252 are gone: after the purge up to 124, and after entry 254, the log purges up to 252.
+        // The segments holding 125 to 252 are deleted. Replay sees a purge to 124, entry 254, then a purge to 252.
         let mut late = told(None, [253]);
         late.purge(log_id(1, 1, 124).unwrap());
         late.entries.extend(told(None, [254]).entries);

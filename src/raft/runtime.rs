@@ -1,7 +1,7 @@
-//! tokio as openraft sees it, with our randomness.
+//! The tokio runtime adapter for openraft, with controllable randomness.
 //!
-//! *Invariants:* equal to openraft's own, except that election timeouts and phases of ticks come from `env::rng`: from the
-//! machine, or from the seed of a simulation.
+//! *Invariants:* behaves like openraft's own adapter, except that election timeouts and tick phases come from
+//! `env::rng`, which simulations seed.
 
 use std::future::Future;
 use std::time::Duration;
@@ -60,9 +60,9 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        // openraft draws a few numbers per group and election; a generator for each costs nothing that shows.
+        // openraft draws only a few numbers per group and election, so a new generator per draw is cheap enough.
         let drawn = Seeded::scope(rng::drawn(), async { Seeded::thread_rng() }).now_or_never();
-        drawn.unwrap_or_else(|| unreachable!("BUG: nothing is waited for"))
+        drawn.unwrap_or_else(|| unreachable!("BUG: the future is always ready"))
     }
 
     fn new(threads: usize) -> Self {

@@ -1,9 +1,9 @@
-//! What a damaged log still says, and a new log made of it.
+//! Reads the intact parts of a damaged log and builds a new log from them.
 //!
-//! *Invariants:* nothing is changed where the damaged log lies. Only whole frames count; what is between them is reported as
-//! [`Damage`]. Entries are replayed in order, and the replay says where some are missing.
+//! *Invariants:* the damaged log is never modified. Only intact frames are used; the ranges between them are reported
+//! as [`Damage`]. Entries are replayed in order, and gaps are reported.
 //!
-//! *Not here:* what state machines make of a gap (`node::repair`); a log that ends in a torn commit, which is not damaged (`recover`).
+//! *Not here:* how state machines handle a gap (`node::repair`); a torn final commit, which is not damage (`recover`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Read};
@@ -27,29 +27,27 @@ use super::writer::WriterOptions;
 use crate::env::{Clock, Disk, DiskFile};
 use crate::model::ids::NodeId;
 
-/// Bytes that are given up when a disk cannot read them.
+/// Granularity, in bytes, at which unreadable data is skipped.
 const SECTOR: usize = 4096;
 /// How many group commits may be missing between two frames.
 const MISSING_COMMITS: u64 = 1 << 32;
 
-/// A part of a file that cannot be used.
+/// An unusable byte range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// The file.
     pub file: PathBuf,
-    /// First byte.
+    /// Start offset, inclusive.
     pub from: u64,
-    /// The byte after the last one.
+    /// End offset, exclusive.
     pub to: u64,
 }
 
-/// A log as far as it can be read.
+/// The readable part of a log.
 pub struct Salvage {
-    /// What cannot be used.
     pub damage: Vec<Damage>,
     /// Number of segments.
     pub segments: usize,
-    /// Bytes of a write at the end of the log that is not whole.
+    /// Size of an incomplete write at the end of the log.
     pub torn_bytes: u64,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -57,22 +55,21 @@ pub struct Salvage {
     groups: HashMap<GroupId, Told>,
 }
 
-/// A step of a replay.
 pub enum Step<'a> {
-    /// The state of a snapshot.
+    /// A snapshot to restore.
     Restore(&'a mut dyn Read),
-    /// An entry, by its index.
+    /// An entry with its index.
     Entry(u64, &'a Bytes),
-    /// So many entries are missing here.
+    /// A gap of this many entries.
     Lost(u64),
 }
 
-/// How far a group was replayed.
+/// The result of replaying a group.
 #[derive(Debug, Clone, Default)]
 pub struct Replayed {
-    /// Entries of the log that are whole.
+    /// Number of intact entries.
     pub entries: u64,
-    /// Entries that are missing.
+    /// Number of missing entries.
     pub lost: u64,
     last: Option<LogId>,
     membership: StoredMembership,
@@ -95,7 +92,7 @@ impl Salvage {
                 Some(header) => replay.last_batch = replay.last_batch.max(header.previous_batch),
                 None => damaged(0, HEADER.min(bytes.len())),
             }
-            // The next segment says where this one ends.
+            // The next segment's header records where this one ends.
             let next = match numbers.get(at + 1).filter(|next| **next == number + 1) {
                 Some(next) => segments.header(*next)?,
                 None => None,
@@ -109,7 +106,7 @@ impl Salvage {
         Ok(Self { damage, segments, torn_bytes, disk, dir, shared, groups: replay.groups })
     }
 
-    /// The groups in the log, by id.
+    /// The groups in the log, sorted by id.
     pub fn groups(&self) -> Vec<GroupId> {
         let mut all: Vec<GroupId> = self.groups.keys().copied().collect();
         all.sort_unstable();
@@ -132,8 +129,7 @@ impl Salvage {
         let mut next = next_index(replayed.last.as_ref());
         for (index, slot) in told.entries.range(next..) {
             replayed.gap(&mut next, *index, each).map_err(failed())?;
-            let place =
-                slot.place.as_ref().ok_or_else(|| RaftError::fatal("BUG: an entry that was read is nowhere"))?;
+            let place = slot.place.as_ref().ok_or_else(|| RaftError::fatal("BUG: a replayed entry has no location"))?;
             let entry = read_entry(id, &LogId::new(slot.leader, *index), place).map_err(failed())?;
             match entry.payload {
                 Payload::Blank => {}
@@ -143,11 +139,11 @@ impl Salvage {
             (replayed.last, next) = (Some(entry.log_id), index + 1);
             replayed.entries += 1;
         }
-        // What the other replicas have committed may not be here yet.
+        // An undamaged log may simply not have received all committed entries yet.
         let committed = told.committed.filter(|_| !self.damage.is_empty());
         replayed.gap(&mut next, next_index(told.purged.max(committed).as_ref()), each).map_err(failed())?;
         if next > next_index(replayed.last.as_ref()) {
-            // What is lost at the end had indexes that are not given again.
+            // The indexes of entries lost at the end must not be reused.
             let first = LeaderId { term: 1, node_id: told.replica };
             let last = replayed.last.map(|last| *last.committed_leader_id());
             let leader = told.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
@@ -157,7 +153,7 @@ impl Salvage {
         Ok(replayed)
     }
 
-    /// The newest snapshot of a group that is whole.
+    /// The newest intact snapshot of a group.
     fn newest_snapshot(&mut self, id: GroupId) -> Result<Option<SnapshotFile>, RaftError> {
         let dir = self.dir.join("snapshots");
         let snapshots = Snapshots::new(Arc::clone(&self.disk), Arc::clone(&self.shared), dir.clone(), id);
@@ -180,7 +176,7 @@ impl Salvage {
 }
 
 impl Replayed {
-    /// Says that the entries from `next` to the one before `upto` are missing, if there are any.
+    /// Reports the entries in `next..upto` as lost, if there are any.
     fn gap(&mut self, next: &mut u64, upto: u64, each: &mut dyn FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
         let lost = upto.saturating_sub(*next);
         (self.lost, *next) = (self.lost + lost, upto.max(*next));
@@ -188,7 +184,7 @@ impl Replayed {
     }
 }
 
-/// Reads a file; sectors that the disk cannot read are zero, which no frame survives.
+/// Reads a file, filling unreadable sectors with zeros so that their frames fail verification.
 fn read_sectors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.len()? as usize];
     if file.read_exact_at(0, &mut bytes).is_err() {
@@ -202,8 +198,8 @@ fn read_sectors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 }
 
 impl Replay {
-    /// Applies the frames of a segment that are whole, up to `end` where that is known; tells `damaged` what is between them. Answers the
-    /// bytes of a write at its end that is not whole, which the end of a process leaves as well.
+    /// Applies the intact frames of a segment, up to `end` if known, and reports the ranges between them to `damaged`.
+    /// Returns the size of an incomplete final write, which an ordinary crash can also leave.
     fn read_whole(
         &mut self,
         segment: &Arc<Segment>,
@@ -230,7 +226,7 @@ impl Replay {
                     }
                     at += frame.size;
                 }
-                // A commit that was under way when the node ended is no damage.
+                // A commit interrupted by a crash is not damage.
                 None if bad_from.is_none() && end.is_none() && self.torn(bytes, at, segment.number).is_ok() => {
                     return trailing(&bytes[at..]);
                 }
@@ -246,8 +242,8 @@ impl Replay {
         0
     }
 
-    /// Lets a frame be applied whose group, or what it replaces, was told of by one that is lost. The node is alone: its replica is the
-    /// one that led when the frame was written.
+    /// Prepares for a frame that depends on a lost one: creates its group, or removes the state it replaces. In a
+    /// single-node cluster, the local replica is the leader that the frame names.
     fn make_room_for(&mut self, head: &Head) {
         match head.kind {
             Kind::Checkpoint | Kind::GroupDeleted => return,
@@ -265,7 +261,7 @@ impl Replay {
     }
 }
 
-/// A log that takes the place of a damaged one.
+/// A log that replaces a damaged one.
 pub struct NewLog {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -275,7 +271,7 @@ pub struct NewLog {
 }
 
 impl NewLog {
-    /// An empty log in `dir`, of a node that is alone.
+    /// Creates an empty log in `dir` for a single-node cluster.
     pub fn create(
         disk: Arc<dyn Disk>,
         (dir, node): (PathBuf, NodeId),
@@ -290,7 +286,7 @@ impl NewLog {
         Ok(Self { disk, dir, shared, log, node })
     }
 
-    /// Adds a group of `salvage` with the state that it was replayed to.
+    /// Adds a group from `salvage` with its replayed state.
     pub async fn add(
         &self,
         salvage: &Salvage,
@@ -301,7 +297,7 @@ impl NewLog {
         let failed = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
         let Some(told) = salvage.groups.get(&id) else { return Ok(()) };
         let group = self.log.create_group(id, told.replica).await.map_err(failed())?;
-        // A replica has never voted for less than what it holds.
+        // The term of a replica's vote is never below that of its last entry.
         let held = replayed.last.map(|last| Vote { leader_id: *last.committed_leader_id(), committed: false });
         let term = |vote: &Vote| vote.leader_id.term;
         if let Some(vote) = [told.vote, held].into_iter().flatten().max_by_key(term) {
@@ -310,14 +306,14 @@ impl NewLog {
         let Some(last) = replayed.last else { return Ok(()) };
         let last_membership = match replayed.membership.voter_ids().next() {
             Some(_) => replayed.membership.clone(),
-            // It is lost with the first entries, and is known: without it nobody would lead the group.
+            // The membership was lost with the first entries. Recreate it, or no leader could be elected.
             None => {
                 let (voters, peers) =
                     (BTreeSet::from([told.replica]), BTreeMap::from([(told.replica, Peer { node: self.node })]));
                 let alone = Membership::new(vec![voters], peers);
                 StoredMembership::new(
                     Some(last),
-                    alone.map_err(|e| RaftError::fatal(format!("BUG: a member alone: {e}")))?,
+                    alone.map_err(|e| RaftError::fatal(format!("BUG: single-voter membership: {e}")))?,
                 )
             }
         };
@@ -328,7 +324,7 @@ impl NewLog {
         self.log.agree_with(&group, last).map_err(failed())
     }
 
-    /// Makes all of it durable.
+    /// Makes the new log durable and closes it.
     pub fn finish(self) -> Result<(), RaftError> {
         self.log.close();
         self.shared.fatal().map_or(Ok(()), |reason| Err(RaftError::fatal(reason)))

@@ -1,10 +1,10 @@
 //! Segments: the files of the log.
 //!
-//! *Invariants:* a file has a segment's name only once its header is durable, so a bad header is damage and never a torn
-//! write. The header says where the segment before it ends, so that a shortened one is noticed. A reused file loses its
-//! old name durably before its first byte is overwritten.
+//! *Invariants:* a file gets its segment name only once its header is durable, so a bad header is corruption, never a
+//! torn write. The header records where the previous segment ends, so truncation is detected. A recycled file is
+//! durably renamed before any of it is overwritten.
 //!
-//! *Not here:* what the frames in it mean (`frame`), which segments are needed (`log`).
+//! *Not here:* the frames (`frame`), which segments are needed (`log`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,17 +20,16 @@ pub(crate) const HEADER: usize = 48;
 const MAGIC: &[u8; 8] = b"MLRAFTL1";
 const SPARE: &str = "spare.tmp";
 
-/// One file of the log; entries in memory that point into it keep it from being reused.
+/// One file of the log. It is not recycled while any index slot refers to it.
 pub(crate) struct Segment {
     pub(crate) number: u64,
     pub(crate) file: Arc<dyn DiskFile>,
 }
 
-/// A segment's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     pub(crate) number: u64,
-    /// Where the frames of the segment before end; [`HEADER`] for the first.
+    /// End offset of the previous segment's frames; [`HEADER`] in the first segment.
     pub(crate) previous_end: u64,
     /// The last group commit before this segment.
     pub(crate) previous_batch: u64,
@@ -70,7 +69,7 @@ impl Segments {
         Self { disk, dir }
     }
 
-    /// How long the disk's next operation takes, where that is simulated.
+    /// The duration of the next disk operation, if the disk is simulated.
     pub(crate) fn device_time(&self) -> Option<Duration> {
         self.disk.device_time()
     }
@@ -85,14 +84,14 @@ impl Segments {
         for name in self.names()?.iter().filter(|name| name.ends_with(".log")) {
             let number = u64::from_str_radix(name.trim_end_matches(".log"), 16).ok();
             let number = number.filter(|number| self.path(*number) == self.dir.join(name));
-            let other = || RaftError::corrupt(self.dir.join(name).display(), "not a segment's name");
+            let other = || RaftError::corrupt(self.dir.join(name).display(), "invalid segment file name");
             numbers.push(number.ok_or_else(other)?);
         }
         numbers.sort_unstable();
         Ok(numbers)
     }
 
-    /// Removes what interrupted work left behind.
+    /// Removes temporary files left by interrupted operations.
     pub(crate) fn remove_leftovers(&self) -> Result<(), RaftError> {
         for name in self.names()?.iter().filter(|name| name.ends_with(".tmp")) {
             self.disk.remove(&self.dir.join(name)).map_err(self.listed())?;
@@ -127,13 +126,12 @@ impl Segments {
         read().map_err(RaftError::disk(format!("read log segment {}", path.display())))
     }
 
-    /// Opens a segment.
     pub(crate) fn open(&self, number: u64) -> Result<Arc<dyn DiskFile>, RaftError> {
         let path = self.path(number);
         self.disk.open(&path).map_err(RaftError::disk(format!("open log segment {}", path.display())))
     }
 
-    /// Creates a segment with this header and `frames`, durably; in the spare file if there is one.
+    /// Durably creates a segment with `header` and `frames`. With `recycle`, reuses the spare file if it exists.
     pub(crate) fn create(&self, header: SegmentHeader, frames: &[u8], recycle: bool) -> io::Result<Segment> {
         let path = self.path(header.number);
         let spare = self.dir.join(SPARE);
@@ -154,7 +152,7 @@ impl Segments {
         Ok(Segment { number: header.number, file })
     }
 
-    /// Forgets a segment, durably; its file becomes the spare when nobody reads it any more and there is none.
+    /// Durably removes a segment. With `recycle`, its file becomes the spare unless one exists.
     pub(crate) fn remove(&self, segment: Segment, recycle: bool) -> io::Result<()> {
         let (path, spare) = (self.path(segment.number), self.dir.join(SPARE));
         if recycle && self.disk.open(&spare).is_err() {

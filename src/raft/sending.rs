@@ -1,7 +1,7 @@
-//! Sends a snapshot to a replica of another node, piece by piece.
+//! Streams a snapshot to a replica on another node.
 //!
-//! *Invariants:* at most [`AHEAD`] pieces are in memory. A disk that fails while the file is read ends the stream with an
-//! error, and so does one on which the file has changed: the receiver takes only what ends with an empty piece.
+//! *Invariants:* at most [`READ_AHEAD_CHUNKS`] chunks are queued in memory. A read error or checksum mismatch aborts
+//! the stream; the receiver accepts only a stream that ends with an empty chunk.
 //!
 //! *Not here:* receiving (`delivery`).
 
@@ -21,12 +21,10 @@ use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::{RaftMessage, SnapshotPiece};
 
-/// Bytes of a piece.
 const PIECE: usize = 256 << 10;
-/// Pieces read before they are sent.
 const AHEAD: usize = 4;
 
-/// Sends a snapshot and gives the other side's answer.
+/// Sends a snapshot and returns the receiver's response.
 pub(crate) async fn send_snapshot(
     link: &Link,
     node: NodeId,
@@ -47,7 +45,7 @@ pub(crate) async fn send_snapshot(
     };
     match Reply::decode(&reply.body) {
         Some(Reply::Snapshot(reply)) => Ok(reply),
-        _ => Err(link.unreachable("its answer cannot be read")),
+        _ => Err(link.unreachable("cannot decode its response")),
     }
 }
 
@@ -75,15 +73,15 @@ async fn stream(
     }
 }
 
-/// A snapshot that cannot be read is not sent, and made anew: it would be tried for ever.
+/// Triggers a new snapshot to replace an unreadable one, which would otherwise be retried for ever.
 fn unread(link: &Link, e: &std::io::Error) -> Unreachable<TypeConfig> {
-    tracing::error!(group = %link.group, error = %e, "this node cannot read its snapshot, another one is made");
+    tracing::error!(group = %link.group, error = %e, "cannot read the local snapshot, creating a new one");
     link.renew_snapshot();
     link.unreachable(&format!("read the snapshot: {e}"))
 }
 
-/// Reads the file into the channel until the other end is gone. The last piece is an empty one: a stream that ends
-/// without it was cut off.
+/// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a stream
+/// without it is truncated.
 fn read_pieces(head: RaftMessage, snapshot: &Snapshot, pieces: &mpsc::Sender<SnapshotPiece>) -> std::io::Result<()> {
     let send = |piece| pieces.blocking_send(piece).is_ok();
     if !send(SnapshotPiece { head: Some(head), data: Bytes::new() }) {

@@ -1,11 +1,12 @@
-//! Snapshot files: a state machine's bytes with what they cover, checked from end to end.
+//! Snapshot files: a state machine's bytes and the log position they cover, checksummed end to end.
 //!
-//! *Invariants:* a file has a snapshot's name only when it is complete and durable, so a damaged one is
-//! [`RaftError::Corrupt`]. Whoever reads one to its end has read what was written, or gets an error. The newest one of a group
-//! outlives its making by the next; older ones go. A full disk does not make a replica's own snapshot fail: it is waited for, as
-//! the log waits.
+//! *Invariants:*
+//! - A file gets its snapshot name only when complete and durable, so a damaged one is [`RaftError::Corrupt`].
+//! - Reading a snapshot to its end yields exactly the written bytes, or an error.
+//! - A group's newest snapshot is kept until the next is durable; older ones are deleted.
+//! - A locally built snapshot waits for space on a full disk, as the log does.
 //!
-//! *Not here:* what the bytes mean.
+//! *Not here:* the meaning of the bytes.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -22,12 +23,12 @@ use super::writer::FULL_DISK_RETRY;
 use crate::env::disk::{self, Disk, DiskFile};
 
 const MAGIC: &[u8; 8] = b"MLRAFTS1";
-/// Bytes of head before the meta: magic, group, length and CRC of the meta.
+/// Size of the fixed header: magic, group, and the length and CRC of the metadata.
 const HEAD: usize = 24;
 /// Bytes after the body: its length, its CRC, padding.
 const TAIL: usize = 16;
 const CHUNK: usize = 256 << 10;
-/// Ending of files that are not complete.
+/// Suffix of incomplete files.
 const TEMP: &str = ".tmp";
 
 /// A complete snapshot on disk.
@@ -38,7 +39,7 @@ pub(crate) struct SnapshotFile {
     body_at: u64,
     pub(crate) body_bytes: u64,
     body_crc: u32,
-    /// Where it lies as long as it has no name of its own: it came from another node.
+    /// The temporary file of a received snapshot that has not been adopted yet.
     temporary: Option<Arc<Temporary>>,
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct Snapshots {
     shared: Arc<Shared>,
     dir: PathBuf,
     group: GroupId,
-    /// The replica makes one of its own while it takes over another node's: they get their names one after the other.
+    /// Serialises renames, because a replica may build one snapshot while installing another.
     naming: Arc<Mutex<()>>,
 }
 
@@ -58,7 +59,7 @@ impl Snapshots {
         Self { disk, shared, dir, group, naming: Arc::default() }
     }
 
-    /// Does `work`, which blocks on the disk, where it holds up no tasks.
+    /// Runs disk-bound `work` without blocking async tasks.
     pub(crate) async fn blocking<T, E>(&self, work: impl FnOnce() -> Result<T, E> + Send + 'static) -> Result<T, E>
     where
         T: Send + 'static,
@@ -77,7 +78,7 @@ impl Snapshots {
         Ok(names)
     }
 
-    /// The newest snapshot, checked; removes older ones.
+    /// Opens and verifies the newest snapshot, and removes older ones.
     pub(crate) fn newest(&self) -> Result<Option<SnapshotFile>, RaftError> {
         let tried = || RaftError::disk(format!("list snapshots in {}", self.dir.display()));
         let Some(name) = self.names().map_err(tried())?.pop() else { return Ok(None) };
@@ -86,7 +87,7 @@ impl Snapshots {
         Ok(Some(found))
     }
 
-    /// A snapshot that is whole.
+    /// Opens and verifies a snapshot.
     pub(crate) fn checked(&self, path: &Path) -> Result<SnapshotFile, RaftError> {
         let found = SnapshotFile::open(&*self.disk, path, self.group)?;
         found.check(path)?;
@@ -102,8 +103,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Writes the snapshot that another node sends, to a file of its own: the sender may begin again while the replica still
-    /// reads what came first. The file goes when nobody holds it any more, unless it is [adopted](Snapshots::adopt).
+    /// Writes a received snapshot to a unique file, because the sender may retry while the replica is still reading the
+    /// first copy. The file is deleted with its last handle unless it is [adopted](Snapshots::adopt).
     pub(crate) fn receive(
         &self,
         meta: &SnapshotMeta,
@@ -117,10 +118,10 @@ impl Snapshots {
         Ok(SnapshotFile { temporary: Some(temp), ..snapshot })
     }
 
-    /// Makes a snapshot that was received the group's own, if there is no newer one. Blocks.
+    /// Makes a received snapshot the group's current one, unless a newer one exists. Blocks.
     pub(crate) fn adopt(&self, snapshot: SnapshotFile) -> io::Result<SnapshotFile> {
         let Some(temp) = &snapshot.temporary else {
-            // Of another replica of this process, which keeps it.
+            // The file belongs to another replica in this process, so copy it.
             return self.save(&snapshot.meta, |out| io::copy(&mut snapshot.reader(), out).map(drop));
         };
         self.name(&temp.path, &snapshot.meta)?;
@@ -134,8 +135,8 @@ impl Snapshots {
         self.disk.sync_dir(&self.dir)
     }
 
-    /// Writes a snapshot whose body `write` produces; durable when it returns. If there is a newer one by then, that stays
-    /// instead: the log was shortened for it. Blocks.
+    /// Durably writes a snapshot whose body `write` produces. If a newer snapshot exists by then, that one is kept
+    /// instead, because the log was purged up to it. Blocks.
     pub(crate) fn save(
         &self,
         meta: &SnapshotMeta,
@@ -151,7 +152,7 @@ impl Snapshots {
         format!("{}{:016x}.snap", self.prefix(), next_index(meta.last_log_id.as_ref()))
     }
 
-    /// Gives a complete file its name, durably, and removes what it makes old.
+    /// Durably renames a complete file to its final name, and removes all but the newest snapshot.
     fn name(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let name = self.name_of(meta);
         let _naming = self.naming.lock();
@@ -160,7 +161,7 @@ impl Snapshots {
         self.remove_others(&self.names()?.pop().unwrap_or(name))
     }
 
-    /// Does `attempt` until it does not fail for want of space, if it `waits`.
+    /// Runs `attempt`; if `waits` is set, retries while the disk is full.
     fn patiently<T>(&self, waits: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let mut said = false;
         loop {
@@ -174,13 +175,13 @@ impl Snapshots {
             if !said {
                 said = true;
                 self.shared.metrics.snapshots_failed.inc();
-                tracing::warn!(group = %self.group, "a snapshot waits for disk space, the log is not shortened");
+                tracing::warn!(group = %self.group, "snapshot is waiting for disk space, the log cannot be shortened");
             }
             std::thread::sleep(FULL_DISK_RETRY);
         }
     }
 
-    /// Writes a snapshot into the file `path` and syncs it; `waits` for space if there is none.
+    /// Writes a snapshot to `path` and syncs it. If `waits` is set, waits for space on a full disk.
     fn write(
         &self,
         path: &Path,
@@ -214,8 +215,8 @@ impl Snapshots {
     }
 }
 
-/// Removes what writers of snapshots left behind when their process ended: the log may need the space to begin. Snapshots that
-/// are there are so durably when it returns: one may have got its name just before, and the log is shortened for it now.
+/// Removes unfinished snapshots after a crash, since the log may need the space to start. Also syncs the directory: a
+/// snapshot renamed just before the crash must be durable before the log is purged up to it.
 pub(crate) fn remove_leftovers(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     for name in disk.list(dir)?.iter().filter(|name| name.ends_with(TEMP)) {
         disk.remove(&dir.join(name))?;
@@ -223,19 +224,19 @@ pub(crate) fn remove_leftovers(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     disk.sync_dir(dir)
 }
 
-/// Removes snapshots of groups that the log does not know: the process ended while they were removed.
+/// Removes snapshots of groups that are not in the log, left by a crash during a group's deletion.
 pub(crate) fn remove_orphans(disk: &dyn Disk, dir: &Path, is_known: impl Fn(GroupId) -> bool) -> io::Result<()> {
     for name in disk.list(dir)?.iter().filter(|name| name.ends_with(".snap")) {
         let group = name.split('-').next().and_then(|group| u64::from_str_radix(group, 16).ok());
         if group.is_some_and(|group| !is_known(GroupId(group))) {
-            tracing::info!(name, "removed a snapshot of a group that is gone");
+            tracing::info!(name, "removed a snapshot of a deleted group");
             disk.remove(&dir.join(name))?;
         }
     }
     Ok(())
 }
 
-/// The name of a file that nobody needs any more when this is dropped, unless it is kept under another one.
+/// Deletes a temporary file on drop, unless the file was renamed to be kept.
 struct Temporary {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -247,7 +248,7 @@ impl Drop for Temporary {
         if !self.is_kept.load(Ordering::Relaxed)
             && let Err(e) = self.disk.remove(&self.path)
         {
-            tracing::debug!(path = %self.path.display(), error = %e, "a received snapshot stays until the next start");
+            tracing::debug!(path = %self.path.display(), error = %e, "cannot delete received snapshot until restart");
         }
     }
 }
@@ -304,14 +305,14 @@ impl SnapshotFile {
         let mut words = vec![0; meta_bytes as usize];
         file.read_exact_at(HEAD as u64, &mut words).map_err(tried())?;
         if crc32fast::hash(&words) != meta_crc {
-            return Err(corrupt("bad checksum of the head"));
+            return Err(corrupt("header checksum mismatch"));
         }
-        let (last_log_id, last_membership) = codec::snapshot_meta(&words).ok_or_else(|| corrupt("unreadable head"))?;
+        let (last_log_id, last_membership) = codec::snapshot_meta(&words).ok_or_else(|| corrupt("malformed header"))?;
         let meta = SnapshotMeta { last_log_id, last_membership };
         Ok(Self { file, meta, body_at, body_bytes, body_crc, temporary: None })
     }
 
-    /// Reads the whole body once to see that it is what was written.
+    /// Reads the entire body to verify its checksum.
     fn check(&self, path: &Path) -> Result<(), RaftError> {
         match io::copy(&mut self.reader(), &mut io::sink()) {
             Ok(_) => Ok(()),
@@ -320,7 +321,7 @@ impl SnapshotFile {
         }
     }
 
-    /// The state machine's bytes.
+    /// Returns a reader over the state machine's bytes.
     pub(crate) fn reader(&self) -> SnapshotReader {
         let (at, end) = (self.body_at, self.body_at + self.body_bytes);
         SnapshotReader { file: self.file.clone(), at, end, read: crc32fast::Hasher::new(), written: self.body_crc }
@@ -332,12 +333,12 @@ impl SnapshotFile {
     }
 }
 
-/// Reads a body. In place of the last bytes of a damaged one it gives an error: nobody takes it for whole.
+/// Reads a snapshot body. On a checksum mismatch the final read fails, so a damaged body never appears complete.
 pub(crate) struct SnapshotReader {
     file: Arc<dyn DiskFile>,
     at: u64,
     end: u64,
-    /// Checksums of what was read so far, and of what was written.
+    /// The running checksum, to be compared with the stored checksum in `written`.
     read: crc32fast::Hasher,
     written: u32,
 }
@@ -355,7 +356,7 @@ impl Read for SnapshotReader {
         self.at += n as u64;
         self.read.update(&buf[..n]);
         if self.at == self.end && self.read.clone().finalize() != self.written {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "bad checksum of the body"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "body checksum mismatch"));
         }
         Ok(n)
     }
@@ -402,7 +403,7 @@ mod tests {
         snapshots.save(&meta(3), |out| out.write_all(b"before")).unwrap();
         let received = snapshots.receive(&meta(5), |out| out.write_all(b"sent")).unwrap();
         let adopted = snapshots.adopt(received).unwrap();
-        assert_eq!(SystemDisk.list(dir.path()).unwrap().len(), 1, "what was before is gone");
+        assert_eq!(SystemDisk.list(dir.path()).unwrap().len(), 1, "the older snapshot is deleted");
         assert_eq!((body(&adopted), body(&snapshots.newest().unwrap().unwrap())), ("sent".into(), "sent".into()));
         drop(adopted);
         assert!(snapshots.newest().unwrap().is_some());
@@ -431,7 +432,7 @@ mod tests {
             snapshots.save(&meta(5), |out| out.write_all(b"before")).unwrap();
             disk.crash_at(operation);
             drop(snapshots.save(&meta(9), |out| out.write_all(b"after")));
-            // The machine stays up, the process does not.
+            // Restart the process without a power failure.
             disk.restart();
             remove_leftovers(&*disk, dir).unwrap();
             let seen = index(&snapshots);
@@ -447,7 +448,7 @@ mod tests {
         disk.create_dir(Path::new("/snapshots")).unwrap();
         let snapshots = snapshots(disk, "/snapshots".into());
         let write = |out: &mut dyn Write| {
-            // Another node's comes in meanwhile.
+            // A snapshot from another node arrives meanwhile.
             snapshots.save(&meta(9), |out| out.write_all(b"newer"))?;
             out.write_all(b"older")
         };

@@ -1,11 +1,10 @@
-//! Read indexes of many groups for one question to each other node.
+//! Obtains read indexes for many groups with one replica status request per peer.
 //!
-//! *Invariants:* an index found here is that of a replica which led when it was asked, after the read began, and to which a
-//! majority of its voters still held when they were asked, after the read began as well: whoever was elected since has
-//! acknowledged nothing before the read. What cannot be found this way is found by the group alone
-//! ([`Group::read_index`]).
+//! *Invariants:* a commit index is used only if, after the read began, its replica reported being the leader and a
+//! majority of the voters reported a vote for it. No later leader can then have acknowledged a write before the read.
+//! Groups without such a proof fall back to [`Group::read_index`].
 //!
-//! *Not here:* the proof that a leader gives for one group (openraft).
+//! *Not here:* the read index protocol of a single group (openraft).
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -25,37 +24,37 @@ use crate::model::NodeId;
 
 const VERSION: u8 = 1;
 
-/// Bytes of a standing, at least.
+/// Minimum size of an encoded replica status.
 const LEAST: usize = 8 + 8 + 17 + 1;
 
-/// How long other nodes are waited for before each group is asked for itself.
+/// How long to wait for peers before falling back to a read index per group.
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// Whom a replica of a group holds to.
+/// A replica's current vote, which names the leader it supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Standing {
     group: GroupId,
     replica: u64,
     vote: Vote,
-    /// If that is itself.
+    /// Set if the replica is the leader and has committed an entry in its term.
     lead: Option<Lead>,
 }
 
-/// What a leader knows.
+/// The additional state that a leader reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Lead {
     committed: LogId,
-    /// Those whose majority elects; two sets while the voters are being changed.
+    /// The voter sets: two during joint consensus, otherwise one.
     voters: Vec<BTreeSet<u64>>,
 }
 
-/// What the replicas of some groups have said.
+/// The replica statuses collected for one read, by group.
 #[derive(Debug, Default)]
 pub struct Standings(HashMap<GroupId, Vec<Standing>>);
 
 impl Group {
-    /// Whether this replica has applied what was acknowledged before `standings` were asked for. If not, [`Group::read_index_by`] waits
-    /// for it, which costs more.
+    /// Whether this replica has applied every entry acknowledged before the statuses were requested. If not, use the
+    /// more expensive [`Group::read_index_by`] to wait.
     pub fn has_applied_all(&self, standings: &Standings) -> bool {
         let has_applied = |(_, committed): (Vote, LogId)| self.inner.applied.index() >= Some(committed.index());
         let has_all = standings.proven(self.id()).is_some_and(has_applied);
@@ -63,7 +62,7 @@ impl Group {
         has_all
     }
 
-    /// Waits, like [`Group::read_index`], for what was acknowledged before `standings` were asked for.
+    /// Like [`Group::read_index`], but waits for the entries acknowledged before the statuses were requested.
     pub async fn read_index_by(&self, standings: &Standings) -> Result<u64, super::RaftError> {
         let Some((vote, committed)) = standings.proven(self.id()) else { return self.read_index().await };
         self.inner.shared.metrics.read_indexes.inc();
@@ -72,46 +71,46 @@ impl Group {
             return Ok(index);
         }
         if !self.is_leader() {
-            // The leader would say so with its next heartbeat.
+            // Deliver the commit index now instead of waiting for the leader's next heartbeat.
             let told = AppendEntriesRequest {
                 vote,
                 prev_log_id: Some(committed),
                 entries: vec![],
                 leader_commit: Some(committed),
             };
-            let stopped = |_| self.unavailable("the replica of this node is stopped");
+            let stopped = |_| self.unavailable("the local replica is stopped");
             self.inner.raft.append_entries(told).await.map_err(stopped)?;
         }
         self.applied_at_least(index).await?;
         Ok(index)
     }
 
-    /// Whom this replica holds to; `None` before the first election. Read from what is known outside of the core: a query
-    /// asks for every group, and waking them all would cost it more than all else.
+    /// This replica's status; `None` before the first election. Bypasses openraft's core task: a query needs the status
+    /// of every group, and waking them all would dominate its cost.
     fn standing(&self) -> Option<Standing> {
         let (group, replica) = (self.id(), self.replica().0);
-        // Who led before a restart does not lead after it, until it has another vote; so this is looked at before the vote.
+        // Check leadership before reading the vote: a restarted leader leads again only under a new vote.
         let leads = self.is_leader();
         let (vote, committed) = {
             let state = self.inner.log.state.lock();
             (state.vote?, state.committed)
         };
-        // Until an entry of its own is committed a leader does not know what else is. What is committed is noted before it is
-        // applied, and so before anybody is told.
+        // A leader's commit index is reliable only once it has committed an entry of its own. The index is recorded
+        // before entries are applied, and therefore before they are acknowledged.
         let known = committed
             .filter(|last| leads && vote.leader_id.node_id == replica && *last.committed_leader_id() == vote.leader_id);
         let lead = known.map(|committed| Lead { committed, voters: self.voters() });
         Some(Standing { group, replica, vote, lead })
     }
 
-    /// The voters, maybe before a change that was just made: a majority of either has a replica in common.
+    /// The voter sets. They may predate a recent change, which is safe because old and new majorities overlap.
     fn voters(&self) -> Vec<BTreeSet<u64>> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()
     }
 
-    /// The nodes of the other voters.
+    /// Adds the nodes of the other voters to `into`.
     fn other_nodes(&self, into: &mut BTreeSet<NodeId>) {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -122,7 +121,7 @@ impl Group {
 }
 
 impl Standings {
-    /// Asks this node and those with other replicas of `groups`, until enough have answered.
+    /// Collects statuses from this node and the other voters of `groups`, until every group has a confirmed leader.
     pub async fn ask(groups: &[&Group]) -> Self {
         let mut standings = Self::default();
         let Some(first) = groups.first() else { return standings };
@@ -137,12 +136,12 @@ impl Standings {
             while !ids.iter().all(|group| standings.proven(*group).is_some()) {
                 match asked.next().await {
                     Some(Ok(said)) => decode(&said).into_iter().flatten().for_each(|standing| standings.add(standing)),
-                    Some(Err(why)) => tracing::debug!(why, "a node does not say whom its replicas hold to"),
+                    Some(Err(why)) => tracing::debug!(why, "replica status request failed"),
                     None => return,
                 }
             }
         };
-        // Whatever is missing then is asked for in another way.
+        // Groups still unconfirmed after the timeout fall back to their own read index.
         let _ = tokio::time::timeout(PATIENCE, answered).await;
         standings
     }
@@ -151,7 +150,7 @@ impl Standings {
         self.0.entry(standing.group).or_default().push(standing);
     }
 
-    /// The leader of a group, and what it had committed, if a majority holds to it.
+    /// The vote and commit index of the group's leader, if a majority supports it.
     fn proven(&self, group: GroupId) -> Option<(Vote, LogId)> {
         let said = self.0.get(&group)?;
         let proves = |standing: &&Standing| {
@@ -168,7 +167,7 @@ impl Standings {
 }
 
 impl Others {
-    /// Asks a node whom its replicas hold to.
+    /// Requests the status of a node's replicas of `groups`.
     fn standings(
         &self,
         node: NodeId,
@@ -188,14 +187,14 @@ impl Others {
 }
 
 impl Host {
-    /// Whom the replicas of `groups` that are here hold to, for another node.
+    /// Encodes the status of the local replicas of `groups` for another node.
     pub fn standings(&self, groups: impl IntoIterator<Item = GroupId>) -> Bytes {
         let standings = groups.into_iter().filter_map(|group| self.group(group)?.standing());
         encode(&standings.collect::<Vec<_>>())
     }
 }
 
-/// `format.md` draws it.
+/// Encodes statuses as specified in `format.md`.
 fn encode(standings: &[Standing]) -> Bytes {
     let mut out = Vec::with_capacity(5 + standings.len() * 2 * LEAST);
     out.push(VERSION);
@@ -243,7 +242,7 @@ mod tests {
         Vote { leader_id: LeaderId { term, node_id }, committed: true }
     }
 
-    /// Replica `replica` holds to the leader `of` of a term.
+    /// The status of a replica that follows the leader `of` in `term`.
     fn follows(replica: u64, term: u64, of: u64) -> Standing {
         Standing { group: GroupId(1), replica, vote: vote(term, of), lead: None }
     }
@@ -268,7 +267,7 @@ mod tests {
         assert_eq!(proven(&[leads(1, 4, 9, three), follows(7, 4, 1)]), None, "not a voter");
         assert_eq!(proven(&[leads(1, 4, 9, three), follows(2, 4, 1)]), Some(9));
         assert_eq!(proven(&[leads(1, 4, 9, &[&[1]])]), Some(9));
-        // The one that does not know yet that there is another.
+        // Replica 1 is a stale leader.
         let both = [leads(1, 4, 9, three), leads(2, 5, 12, three), follows(3, 5, 2)];
         assert_eq!(proven(&both), Some(12));
         assert_eq!(proven(&both[..2]), None);

@@ -1,4 +1,4 @@
-//! openraft's view of one group's log.
+//! Adapts one group's log to openraft's storage traits.
 //!
 //! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; a commit index never exceeds the
 //! log it is read with.
@@ -17,7 +17,7 @@ use super::log::Log;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::writer::Done;
 
-/// Most bytes of entries read for one replication request or one step of applying.
+/// Maximum bytes of entries read for one replication request or one apply step.
 const READ_BYTES: usize = 1 << 20;
 
 /// One group's log; clones share it.

@@ -1,9 +1,9 @@
-//! A node's log read without Raft: what it holds, each entry checked.
+//! Verifies and summarises a node's log without starting Raft.
 //!
-//! *Invariants:* every byte of every entry was read and verified before a summary is returned. Like any opening of the
-//! log this cuts a torn tail and begins a new segment.
+//! *Invariants:* every entry is read and verified before a summary is returned. As always, opening the log truncates a
+//! torn tail and starts a new segment.
 //!
-//! *Not here:* what entries mean (state machines).
+//! *Not here:* the meaning of entries (state machines).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,14 +19,13 @@ use crate::env::{Clock, Disk};
 /// Bytes of entries read at once.
 const READ_BYTES: usize = 1 << 20;
 
-/// What a log holds of one group.
+/// A summary of one group's part of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupSummary {
-    /// Which group.
     pub group: GroupId,
-    /// This node's replica of it.
+    /// This node's replica of the group.
     pub replica: ReplicaId,
-    /// Term voted in, replica voted for, whether that one is known to lead.
+    /// The term, the replica voted for, and whether the vote is committed (that replica won).
     pub vote: Option<(u64, u64, bool)>,
     /// Index of the last entry that was purged.
     pub purged: Option<u64>,
@@ -36,7 +35,7 @@ pub struct GroupSummary {
     pub last: Option<u64>,
     /// Number of entries.
     pub entries: u64,
-    /// Bytes of the state machine's entries.
+    /// Total size of the state machine payloads.
     pub bytes: u64,
 }
 

@@ -20,7 +20,7 @@ mod reads;
 mod salvage;
 mod single;
 
-/// A state that is the list of everything applied, with its index.
+/// A state machine that records every applied entry with its index.
 #[derive(Clone, Default)]
 pub(super) struct Journal(pub(super) Arc<Mutex<Vec<(u64, Bytes)>>>);
 
@@ -90,7 +90,7 @@ pub(super) async fn host(disk: &SimDisk, options: HostOptions) -> Result<Host, R
     Host::open(options, Arc::new(disk.clone()), clock(), Arc::new(SeededRng::new(3)), metrics()).await
 }
 
-/// A host with one group of one.
+/// Starts a host with one single-replica group.
 pub(super) async fn alone(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
     let host = host(disk, options).await?;
     let journal = Journal::default();

@@ -1,8 +1,8 @@
-//! How replicas of a group reach each other: within the process where the other is here too, over gRPC where it is not.
+//! The transport between replicas: direct calls within a process, gRPC otherwise.
 //!
-//! *Invariants:* a message to a replica that is cut off, stopped or unknown is answered `Unreachable`, never granted.
+//! *Invariants:* a message to a partitioned, stopped or unknown replica always fails with `Unreachable`.
 //!
-//! *Not here:* the messages' bytes (`wire`), connections (`peers`), answering other nodes (`delivery`).
+//! *Not here:* message encoding (`wire`), connections (`peers`), handling incoming requests (`delivery`).
 
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
@@ -39,25 +39,25 @@ use crate::proto::v1::RaftMessage;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// What became of one request to append.
+/// The result of one append request.
 type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// Bytes of a message for which a slow line between nodes takes a millisecond: a MiB in a second.
+/// Assumed throughput of a slow link between nodes: about 1 MiB/s.
 const SLOW_LINE: usize = 1 << 10;
 
-/// How long to leave a replica alone that was not reached.
+/// Delay before retrying an unreachable replica.
 const BACKOFF: Duration = Duration::from_millis(200);
 
-/// What carries messages to other nodes where it is not gRPC: the network of a simulation. Whoever implements it delivers
-/// to the other node's [`Host`](super::Host), as the server does. A message that is lost is never answered.
+/// A replacement for gRPC in simulations. Implementations deliver to the target node's [`Host`](super::Host), as the
+/// server does. The future of a lost message never resolves.
 pub trait Ways: Send + Sync + 'static {
-    /// A message for a replica, and its answer or why there is none.
+    /// Sends a message to a replica and returns its response.
     fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>>;
-    /// A snapshot for a replica.
+    /// Sends a snapshot to a replica.
     fn snapshot(&self, to: NodeId, head: RaftMessage, body: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>>;
-    /// The question whom replicas of groups hold to; [`Host::standings`](super::Host::standings) answers it.
+    /// Requests replica statuses, served by [`Host::replica_statuses`](super::Host::replica_statuses).
     fn standings(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>>;
-    /// The question for a read index of a leader.
+    /// Requests a read index from a leader.
     fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>>;
 }
 
@@ -68,11 +68,11 @@ pub(crate) enum Others {
     Ways(Arc<dyn Ways>),
 }
 
-/// Delivers messages between replicas, with switches to cut off those of this process.
+/// Routes messages between replicas. Tests can use it to partition replicas in this process.
 #[derive(Default)]
 pub struct Router {
     others: Option<Others>,
-    /// Of snapshots for other nodes.
+    /// Throttles outgoing snapshots.
     pub(crate) pace: Pace,
     state: Mutex<Routes>,
 }
@@ -83,7 +83,6 @@ struct Routes {
     cut: HashSet<(u64, u64)>,
 }
 
-/// Where a replica is.
 enum Place {
     Here(Raft),
     There(NodeId, Others),
@@ -95,17 +94,17 @@ impl Router {
         Self { others: Some(Others::Peers(peers)), ..Self::default() }
     }
 
-    /// The same, sending so many bytes of snapshots in a second; 0 is as many as there are.
+    /// Limits the bandwidth of outgoing snapshots; 0 means unlimited.
     pub fn paced(self, snapshot_bytes_per_second: u64) -> Self {
         Self { pace: Pace::new(snapshot_bytes_per_second), ..self }
     }
 
-    /// A router that reaches the replicas of other nodes through `ways`.
+    /// A router that reaches the replicas of other nodes through `transport`.
     pub fn through(ways: Arc<dyn Ways>) -> Self {
         Self { others: Some(Others::Ways(ways)), ..Self::default() }
     }
 
-    /// The other nodes, if there can be any.
+    /// The transport to other nodes, if there is one.
     pub(crate) fn others(&self) -> Option<&Others> {
         self.others.as_ref()
     }
@@ -118,7 +117,7 @@ impl Router {
         self.state.lock().replicas.remove(&(group, replica));
     }
 
-    /// A replica of this process.
+    /// Looks up a replica in this process.
     pub(crate) fn replica(&self, group: GroupId, replica: u64) -> Option<Raft> {
         self.state.lock().replicas.get(&(group, replica)).cloned()
     }
@@ -130,7 +129,7 @@ impl Router {
         state.cut.insert((b.0, a.0));
     }
 
-    /// Delivers everything again.
+    /// Removes all partitions.
     pub fn heal(&self) {
         self.state.lock().cut.clear();
     }
@@ -142,7 +141,7 @@ impl Router {
     fn place(&self, link: &Link) -> Result<Place, Unreachable<TypeConfig>> {
         let state = self.state.lock();
         if state.cut.contains(&(link.from, link.to)) {
-            return Err(link.unreachable("no way to it"));
+            return Err(link.unreachable("the link is cut"));
         }
         if let Some(raft) = state.replicas.get(&(link.group, link.to)) {
             return Ok(Place::Here(raft.clone()));
@@ -163,13 +162,13 @@ impl Others {
     }
 }
 
-/// Makes links from one replica to others.
+/// Creates the links from one replica to the others.
 pub(crate) struct Links {
     pub(crate) router: Arc<Router>,
     pub(crate) log: Arc<GroupLog>,
 }
 
-/// The way from one replica to another.
+/// A one-way link between two replicas.
 pub(crate) struct Link {
     pub(crate) router: Arc<Router>,
     pub(crate) group: GroupId,
@@ -184,15 +183,15 @@ impl Link {
         Unreachable::from_string(format!("replica {} of group {}: {why}", ReplicaId(self.to), self.group))
     }
 
-    /// Has the replica on this side make a snapshot of what it is now.
+    /// Triggers a new snapshot on the sending replica.
     pub(crate) fn renew_snapshot(&self) {
         if let Some(raft) = self.router.replica(self.group, self.from) {
-            // A replica that has stopped sends none either.
+            // Errors are ignored: a stopped replica sends no snapshots.
             tokio::spawn(async move { drop(raft.trigger().snapshot().await) });
         }
     }
 
-    /// Asks the other side; its answer is lost if the way was cut meanwhile.
+    /// Sends a request. The response is discarded if the link was cut meanwhile.
     async fn ask(&self, question: Question, option: &RPCOption) -> Result<Reply, Unreachable<TypeConfig>> {
         let answered = match self.router.place(self)? {
             Place::Here(raft) => tokio::time::timeout(option.hard_ttl(), answer(&raft, question))
@@ -204,10 +203,10 @@ impl Link {
                 tokio::time::timeout(patience, self.send(node, &others, body, patience)).await
             }
         };
-        // Nobody waits for an answer that comes later than this.
-        let reply = answered.map_err(|_| self.unreachable("no answer in time"))??;
+        // A response that arrives after the timeout is discarded.
+        let reply = answered.map_err(|_| self.unreachable("request timed out"))??;
         if self.router.is_cut(self.to, self.from) {
-            return Err(self.unreachable("answer was lost"));
+            return Err(self.unreachable("response was lost"));
         }
         Ok(reply)
     }
@@ -226,11 +225,11 @@ impl Link {
             }
             Others::Ways(ways) => ways.message(node, message).await.map_err(|why| self.unreachable(&why))?,
         };
-        Reply::decode(&reply.body).ok_or_else(|| self.unreachable("its answer cannot be read"))
+        Reply::decode(&reply.body).ok_or_else(|| self.unreachable("cannot decode its response"))
     }
 
     fn wrong(&self) -> Unreachable<TypeConfig> {
-        self.unreachable("it answered something else")
+        self.unreachable("unexpected response type")
     }
 
     async fn ask_vote(
@@ -245,8 +244,8 @@ impl Link {
     }
 }
 
-/// How long to wait for the answer to a message of so many bytes. An entry that takes longer to arrive than an empty message may
-/// take would otherwise be sent again and again, and never be acknowledged.
+/// Scales the timeout with the message size. With a fixed timeout, a large entry on a slow link would be resent for
+/// ever and never acknowledged.
 fn patience(empty: Duration, bytes: usize) -> Duration {
     empty + Duration::from_millis((bytes / SLOW_LINE) as u64)
 }
@@ -270,7 +269,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         // While a follower reads entries, however slowly, openraft purges none of those it has yet to read.
         if !rpc.entries.is_empty() && !self.log.is_kept_for(rpc.prev_log_id.as_ref()) {
-            return Err(self.unreachable("it is so far behind that it gets a snapshot").into());
+            return Err(self.unreachable("too far behind, it needs a snapshot").into());
         }
         match self.ask(Question::Append(rpc), &option).await? {
             Reply::Append(reply) => Ok(reply),

@@ -1,4 +1,4 @@
-//! The words this module shares with openraft; nobody else names its types.
+//! Group and replica ids, and aliases for openraft's types, which no other module uses.
 //!
 //! *Invariants:* none of these types is ever written to disk or wire by a derived encoding (`codec` does that).
 
@@ -28,11 +28,11 @@ pub(crate) type Membership = openraft::Membership<u64, Peer>;
 pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Peer>;
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Peer>;
 
-/// One Raft group of the cluster; given once, never again.
+/// Identifies a Raft group in the cluster; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupId(pub u64);
 
-/// What a group replicates.
+/// The kind of state that a group replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupKind {
     /// Nodes, placements, tables.
@@ -44,10 +44,9 @@ pub enum GroupKind {
 }
 
 impl GroupId {
-    /// The group of rules and alerts. No shard has it: the lower half of their ids is never 0.
+    /// The group for rules and alerts. It cannot collide with a shard's id, whose lower 32 bits are never 0.
     pub const ALERTING: Self = Self(1 << 32);
 
-    /// What the group replicates.
     pub fn kind(self) -> GroupKind {
         match self.shard() {
             Some((epoch, shard)) => GroupKind::Shard(epoch, shard),
@@ -61,13 +60,13 @@ impl GroupId {
         Self(epoch.0 << 32 | (u64::from(shard.0) + 1))
     }
 
-    /// The shard that the group replicates, if it is one of a shard.
+    /// The shard that the group replicates, if any.
     pub fn shard(self) -> Option<(Epoch, ShardId)> {
         let shard = (self.0 as u32).checked_sub(1)?;
         Some((Epoch(self.0 >> 32), ShardId(shard)))
     }
 
-    /// The group as messages to users name it: `shard 9`, after a reshard `shard 9 of epoch 2`, `meta` or `alerting`.
+    /// The name used in messages: `shard 9`, `shard 9 of epoch 2` (after a reshard), `meta` or `alerting`.
     pub fn name(self) -> String {
         match self.kind() {
             GroupKind::Meta => "meta".to_owned(),
@@ -84,7 +83,7 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// One copy of one group; fresh for every copy, even of the same group on the same node, and never reused.
+/// Identifies one copy of a group; never reused, even for the same group on the same node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ReplicaId(pub u64);
 
@@ -94,14 +93,13 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Where a replica lives.
+/// The location of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Peer {
-    /// The machine.
     pub node: NodeId,
 }
 
-/// An entry's payload: bytes only the state machine understands.
+/// An entry's payload, opaque to everything but the state machine.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(pub Bytes);
 
@@ -117,7 +115,7 @@ impl fmt::Display for Command {
     }
 }
 
-/// The index after `id`: where a log that ends (or was purged) there goes on.
+/// The index after `id`, or 0 for `None`.
 pub(crate) fn next_index(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index() + 1)
 }

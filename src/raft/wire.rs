@@ -1,9 +1,9 @@
-//! What replicas say to each other, as bytes. `format.md` draws them.
+//! Binary encoding of messages between replicas, as specified in `format.md`.
 //!
-//! *Invariants:* decoding never panics and allocates no more than the message's size; payloads of entries share its memory.
-//! Every message begins with a version, so that nodes of neighbouring releases tell a message they cannot read.
+//! *Invariants:* decoding never panics and allocates no more than the message's size; entry payloads share its buffer.
+//! Every message begins with a version, so that nodes of adjacent releases detect messages they cannot decode.
 //!
-//! *Not here:* sending (`transport`), what a message causes (openraft).
+//! *Not here:* sending (`transport`), message handling (openraft).
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{
@@ -15,10 +15,9 @@ use super::types::{Command, Entry, LeaderId, LogId, Payload, SnapshotMeta, TypeC
 
 const VERSION: u8 = 1;
 
-/// Bytes of an entry before its payload, at least.
+/// Size of an entry's header, and thus the minimum size of an entry.
 const ENTRY_HEAD: usize = 24 + 1 + 4;
 
-/// What one replica asks of another.
 #[derive(Debug)]
 pub(crate) enum Question {
     Append(AppendEntriesRequest<TypeConfig>),
@@ -27,20 +26,19 @@ pub(crate) enum Question {
     Transfer(TransferLeaderRequest<TypeConfig>),
 }
 
-/// What it answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Reply {
     Append(AppendEntriesResponse<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
-    /// Taken, or why not.
+    /// An error carries the reason for rejecting the transfer.
     Transfer(Result<(), String>),
     Snapshot(SnapshotResponse<TypeConfig>),
 }
 
-/// A term and who stands or leads in it.
+/// A term and its candidate or leader.
 pub(crate) type Candidacy = (u64, u64);
 
-/// The leader a question comes from, for those who watch the wire.
+/// The leader that sent an append request; for observers of the traffic.
 pub(crate) fn leader_of(question: &Bytes) -> Option<Candidacy> {
     match Question::decode(question)? {
         Question::Append(rpc) => Some((rpc.vote.leader_id.term, rpc.vote.leader_id.node_id)),
@@ -48,7 +46,7 @@ pub(crate) fn leader_of(question: &Bytes) -> Option<Candidacy> {
     }
 }
 
-/// What the sender of an answer to a question for its vote has promised, and whether with this answer.
+/// For a vote request and its response: the responder's vote, and whether it granted this request.
 pub(crate) fn promise_of(question: &Bytes, reply: &Bytes) -> Option<(Candidacy, bool)> {
     match (Question::decode(question)?, Reply::decode(reply)?) {
         (Question::Vote(_), Reply::Vote(vote)) => {
@@ -167,7 +165,7 @@ impl Reply {
     }
 }
 
-/// What goes before a snapshot's body: whose it is and what it covers.
+/// Encodes the header of a snapshot transfer: the sender's vote and the snapshot's metadata.
 pub(crate) fn put_snapshot_head(vote: &Vote, meta: &SnapshotMeta) -> Bytes {
     let mut out = vec![VERSION];
     codec::put_vote(&mut out, vote);

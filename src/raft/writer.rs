@@ -1,10 +1,12 @@
-//! The log's one writer: gathers what all groups want written, writes it once, syncs it once.
+//! The log's single writer: batches the operations of all groups into one write and one sync.
 //!
-//! *Invariants:* operations reach the log in the order they were queued; each is answered only after a successful sync of
-//! everything up to it. The first failed write or sync is final: everything after it fails too. Every segment begins with
-//! a checkpoint of all groups, so that only entries pin older segments; a segment goes when nothing points into it.
+//! *Invariants:*
+//! - Operations reach the log in queue order. Each completes only after everything up to it is synced.
+//! - The first failed write or sync is fatal: all later operations fail too.
+//! - Every segment begins with a checkpoint of all groups, so only entries pin older segments. A segment is deleted
+//!   once nothing refers to it.
 //!
-//! *Not here:* reading back (`log`), recovery (`recover`), the bytes of a frame (`frame`).
+//! *Not here:* reading (`log`), recovery (`recover`), frame encoding (`frame`).
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -22,13 +24,13 @@ use super::log::{Extent, Shared};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
 
-/// Most bytes of one group commit (a single larger entry is one by itself).
+/// Maximum size of a group commit; a larger operation gets a commit of its own.
 const BATCH_BYTES: usize = 8 << 20;
 
 /// How long to wait before trying again to write to a full disk.
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
-/// Whom to tell that an operation is durable.
+/// The recipient to notify once an operation is durable.
 pub(crate) enum Done {
     Raft(IOFlushed<TypeConfig>),
     Waiter(oneshot::Sender<io::Result<()>>),
@@ -39,7 +41,7 @@ impl Done {
     fn tell(self, result: io::Result<()>) {
         match self {
             Done::Raft(callback) => callback.io_completed(result),
-            // A caller that went away does not need the answer.
+            // The caller may have been cancelled.
             Done::Waiter(waiter) => drop(waiter.send(result)),
             Done::Nobody => {}
         }
@@ -53,10 +55,9 @@ pub(crate) struct Op {
     pub(crate) done: Done,
 }
 
-/// What is to be written.
 pub(crate) enum What {
     Append(Vec<Entry>),
-    /// Entries that are in the log already, once more, so that the segment they lie in can go.
+    /// Rewrites existing entries so that their old segment can be deleted.
     CarryOver(Vec<Entry>),
     Vote(Vote),
     /// The removed slots are dropped once the record is durable.
@@ -64,7 +65,7 @@ pub(crate) enum What {
     Purged(LogId, VecDeque<Slot>),
     Created,
     Deleted,
-    /// Only the newest commit index, if it was not written yet.
+    /// Writes only the newest commit index, if it is still unwritten.
     Flush,
 }
 
@@ -77,7 +78,7 @@ impl Op {
     }
 }
 
-/// What the log says about a group up to its end.
+/// A group's state as of the end of the log.
 struct Known {
     group: Arc<GroupLog>,
     check: Checkpoint,
@@ -85,11 +86,10 @@ struct Known {
     next: u64,
 }
 
-/// Settings of the writer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WriterOptions {
     pub(crate) segment_bytes: u64,
-    /// Of all segments together: from there on the oldest are due to go.
+    /// Total size of all segments above which the oldest are due for deletion.
     pub(crate) log_bytes: u64,
     pub(crate) cache_bytes: u64,
     pub(crate) recycle: bool,
@@ -112,7 +112,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// A writer that goes on in a new segment after `old`, durably begun when this returns.
+    /// Creates a writer that continues in a new segment after `old`. The segment is durable on return.
     pub(crate) fn start(
         segments: Segments,
         options: WriterOptions,
@@ -157,7 +157,7 @@ impl Writer {
         }
     }
 
-    /// The same as [`Writer::run`] where the disk's time is simulated: other tasks run between a write and its sync.
+    /// Like [`Writer::run`], for a disk with simulated latency: other tasks run between a write and its sync.
     pub(crate) async fn run_as_task(mut self, queue: Receiver<Op>, wake: Arc<Notify>) {
         let mut ops = Vec::new();
         let mut next = None;
@@ -178,7 +178,7 @@ impl Writer {
         }
     }
 
-    /// Ends a group commit: tells everybody what became of it.
+    /// Completes a group commit and reports the result to each operation.
     fn settle(&mut self, ops: &mut Vec<Op>, durable: io::Result<VecDeque<(u64, u32)>>) {
         match durable {
             Ok(mut places) => {
@@ -199,7 +199,7 @@ impl Writer {
         }
     }
 
-    /// Writes a group commit; where its entries are.
+    /// Writes a group commit and returns the offset and length of each entry.
     fn write(&mut self, ops: &mut [Op], bytes: usize) -> io::Result<VecDeque<(u64, u32)>> {
         if let Some(reason) = self.shared.fatal() {
             return Err(io::Error::other(reason));
@@ -224,13 +224,13 @@ impl Writer {
         Ok(places)
     }
 
-    /// Appends an operation's frames to the batch; the number of entries.
+    /// Appends an operation's frames to the batch and returns the number of entries.
     fn encode(&mut self, op: &mut Op, places: &mut VecDeque<(u64, u32)>) -> u64 {
         let id = op.group.id;
         if matches!(op.what, What::Created) {
             self.known.insert(id, Known::of(&op.group));
         }
-        // Operations that a deleted group had in the queue write nothing, nor if there is a new one of the same name.
+        // Queued operations of a deleted group write nothing, even if a new group has the same id.
         let known = self.known.get_mut(&id).filter(|known| Arc::ptr_eq(&known.group, &op.group));
         let Some(known) = known else {
             if let What::Append(entries) | What::CarryOver(entries) = &mut op.what {
@@ -274,7 +274,7 @@ impl Writer {
         0
     }
 
-    /// The newest commit index rides along with what is synced anyway, once its entry is in the log.
+    /// Adds the newest commit index to the batch, provided that its entry is in the log.
     fn encode_committed(&mut self, group: &GroupLog) {
         let known = self.known.get_mut(&group.id).filter(|known| std::ptr::eq(&*known.group, group));
         let Some(known) = known else { return };
@@ -307,7 +307,7 @@ impl Writer {
             return Ok(());
         }
         let begun = self.shared.clock.monotonic();
-        // Whatever the reason: after a failed sync nobody knows what is on the disk.
+        // Every sync error is fatal, because the content of the disk is unknown afterwards.
         self.active.file.sync().map_err(|e| io::Error::other(format!("sync: {e}")))?;
         let metrics = &self.shared.metrics;
         metrics.log_fsync.observe(self.shared.clock.monotonic().saturating_sub(begun).as_secs_f64());
@@ -321,7 +321,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Goes on in a new segment; the old one is complete and durable.
+    /// Switches to a new segment; the old one is complete and durable.
     fn rotate(&mut self) -> io::Result<()> {
         let number = self.active.number + 1;
         let header = SegmentHeader { number, previous_end: self.end, previous_batch: self.buf.batch - 1 };
@@ -334,7 +334,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Tells everybody that an operation is durable.
+    /// Updates the group's index for a durable operation and notifies the caller.
     fn finish(&mut self, op: Op, places: &mut VecDeque<(u64, u32)>) {
         match op.what {
             What::Append(entries) if entries.is_empty() => {
@@ -368,7 +368,7 @@ impl Writer {
         op.done.tell(Ok(()));
     }
 
-    /// Keeps the newest entries in memory, up to the limit, as long as somebody may read them.
+    /// Evicts the oldest cached entries while the cache is over its limit or they have no readers left.
     fn evict(&mut self) {
         let limit = self.options.cache_bytes;
         while let Some((group, index, len)) = self.cached.front()
@@ -405,7 +405,8 @@ impl Writer {
     }
 }
 
-/// Takes what is queued, up to one group commit; its bytes. What does not fit is `next`.
+/// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into
+/// `next`.
 fn gather(first: Op, queue: &Receiver<Op>, ops: &mut Vec<Op>, next: &mut Option<Op>) -> usize {
     let mut bytes = first.size();
     ops.push(first);

@@ -39,7 +39,7 @@ impl Cluster {
         self.disks[node as usize].crash();
     }
 
-    /// Proposes until somebody leads and answers; an unknown outcome is tried again, which may repeat the entry.
+    /// Proposes until a leader accepts, and returns its node. Retrying an unknown outcome may duplicate the entry.
     async fn propose(&self, entry: Bytes) -> u64 {
         for _ in 0..2000 {
             for (node, (_, group, _)) in &self.nodes {
@@ -51,7 +51,7 @@ impl Cluster {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("nobody leads");
+        panic!("no leader was elected");
     }
 
     async fn leader(&self) -> u64 {
@@ -77,7 +77,7 @@ impl Cluster {
     }
 }
 
-/// A task of tokio may send to 128 queues in one turn; a node may lead more groups than that.
+/// tokio allows a task 128 channel sends per poll, but a node may lead more groups than that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_of_many_groups_all_leave() {
     let router: Arc<Router> = Arc::default();
@@ -85,7 +85,7 @@ async fn heartbeats_of_many_groups_all_leave() {
     let mut hosts = Vec::new();
     for node in 1..=2 {
         let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
-        // Nobody takes over from a leader that is not heard.
+        // Missing heartbeats must not trigger an election.
         let patient = HostOptions { heartbeat_ms: 300, election_ms: (600_000, 600_001), ..options(node) };
         let host = Host::open_with_router(patient, disk, clock(), rng, metrics(), router.clone()).await.unwrap();
         for id in 0..140 {
@@ -94,7 +94,7 @@ async fn heartbeats_of_many_groups_all_leave() {
         }
         hosts.push(host);
     }
-    // Both stand for election once, in the same term: the second one's vote is the greater.
+    // Both nodes campaign once in the same term; the second wins because its vote is greater.
     let led = hosts[1].groups();
     let until = async |is: fn(&Group) -> bool| {
         while !led.iter().all(is) {

@@ -25,7 +25,7 @@ fn entry(term: u64, index: u64) -> Entry {
     Entry { log_id: id(term, index), payload: Payload::Normal(Command(Bytes::from(text))) }
 }
 
-/// What a caller was told, and what it asked for beyond that.
+/// The operations that were acknowledged, and those that were only requested.
 #[derive(Clone, Default)]
 struct Expected {
     /// Entries by index that were acknowledged, from the oldest not purged.
@@ -38,7 +38,7 @@ struct Expected {
     asked_purged: Option<u64>,
 }
 
-/// Does a bit of everything to two groups until the disk fails.
+/// Runs a mix of operations on two groups until the disk fails.
 async fn work(log: &Arc<Log>, seen: &mut [Expected; 2]) -> io::Result<()> {
     for term in 1..4u64 {
         for (which, seen) in seen.iter_mut().enumerate() {
@@ -67,7 +67,7 @@ async fn work(log: &Arc<Log>, seen: &mut [Expected; 2]) -> io::Result<()> {
                 told.await.map_err(io::Error::other)??;
                 seen.acked.insert(index, new);
             }
-            // The first group is moved out of old segments, which go with its next commit.
+            // The first group is carried over from old segments, which its next commit deletes.
             if which == 0 {
                 let old = log.shared.extent().newest - 1;
                 while log.carry_over(&group, old, u64::MAX).await? > 0 {}
@@ -129,7 +129,7 @@ async fn nothing_acknowledged_is_lost_wherever_the_power_goes() {
         for fate in 0..6 {
             let mut disk = disk.fork(moment * 100 + fate);
             disk.crash();
-            // The power may go again while the log is repaired.
+            // Power may fail again during recovery.
             if fate % 2 == 1 {
                 disk.crash_at(1 + fate);
                 drop(open(&disk));
@@ -139,7 +139,7 @@ async fn nothing_acknowledged_is_lost_wherever_the_power_goes() {
             let fate = format!("power lost at operation {moment} of {total}, fate {fate}");
             let log = open(&disk).unwrap_or_else(|e| panic!("{fate}: {e}"));
             check(&log, &seen, &fate);
-            // It goes on where it stopped.
+            // The recovered log accepts further writes.
             let mut more = seen.clone();
             if let Err(e) = work(&log, &mut more).await {
                 panic!("{fate}: {e}");
@@ -183,7 +183,7 @@ async fn what_an_opened_log_shows_is_durable_even_if_its_bytes_were_only_cached(
     }
 }
 
-/// A log with several segments, and what is in it.
+/// Builds a log with several segments and returns its expected content.
 async fn filled() -> (SimDisk, [Expected; 2]) {
     let disk = SimDisk::new(5);
     let mut seen = <[Expected; 2]>::default();
@@ -224,7 +224,7 @@ async fn damage_is_an_error_or_cuts_the_last_commit_and_never_invents() {
                     Err(RaftError::Corrupt { .. }) => refused += 1,
                     Err(e) => panic!("{what}: {e}"),
                     Ok(log) => {
-                        // Padding, or old bytes behind the end, or the last commit, or a clean end of the last file.
+                        // The damage hit padding, stale bytes or the last commit, or cut the last file cleanly.
                         cut += 1;
                         let mut less = seen.clone();
                         if at + 1 == files.len() {
@@ -289,7 +289,7 @@ async fn numbers_that_no_log_counts_up_to_are_damage() {
     }
 }
 
-/// Found by fuzzing: the last entry may be of a later term than a commit record of a higher index.
+/// The last entry may have a later term than a commit record with a higher index.
 #[tokio::test]
 async fn a_commit_record_beyond_the_log_is_cut_back_to_it() {
     let disk = SimDisk::new(1);

@@ -1,4 +1,4 @@
-//! A segment that a node of the release before wrote.
+//! Reads a segment written by the previous release.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -34,7 +34,7 @@ fn entries() -> Vec<Entry> {
     payloads.into_iter().zip(4..).map(|(payload, index)| Entry { log_id: id(3, index), payload }).collect()
 }
 
-/// A segment with frames of every kind: a group that is gone, and one that begins with a checkpoint.
+/// Writes a segment with every frame kind, for a deleted group and a group that starts from a checkpoint.
 fn write(disk: &SimDisk) {
     let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: 12 };
     let (gone, group) = (GroupId(1), GroupId(5));

@@ -1,4 +1,4 @@
-//! openraft's own tests of a log and state machine, on ours.
+//! Runs openraft's storage test suite against our log and state machine adapter.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,5 +1,4 @@
-//! Three nodes with several groups that reach each other as over a network: reads of all groups for one question, who
-//! succeeds a leader that is gone, and a node at the end of a slow line.
+//! Three nodes with several groups on a simulated network: batched read indexes, failover, and a slow follower.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,11 +10,11 @@ use futures::future::{BoxFuture, join_all};
 use super::*;
 use crate::proto::v1::RaftMessage;
 
-/// The nodes that are up, and how often they were asked whom they hold to.
+/// The running nodes, and a count of replica status requests.
 #[derive(Default)]
 struct Wires {
     up: Mutex<BTreeMap<NodeId, Host>>,
-    /// A node that messages take this long to reach.
+    /// A node whose incoming messages are delayed by this duration.
     slow: Mutex<Option<(NodeId, Duration)>>,
     asked: AtomicU64,
 }
@@ -50,7 +49,7 @@ impl Ways for Wired {
     }
 
     fn read_index(&self, _: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
-        async move { Err(RaftError::Unavailable { group, reason: "is not to be asked for itself".into() }) }.boxed()
+        async move { Err(RaftError::Unavailable { group, reason: "unexpected per-group read".into() }) }.boxed()
     }
 }
 
@@ -63,7 +62,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Once all groups are led, only the first node ever stands for election by itself.
+    /// Starts three nodes. After the first election, only node 1 ever reaches its election timeout.
     async fn start() -> Self {
         let (wires, mut groups) = (Arc::new(Wires::default()), BTreeMap::new());
         for node in 1..=3 {
@@ -87,7 +86,7 @@ impl Cluster {
         Self { wires, groups }
     }
 
-    /// Waits until a node leads all groups; who leads them is asked to hand over.
+    /// Transfers leadership until `node` leads all groups.
     async fn led_by(&self, node: u64) {
         for (at, (group, _)) in self.groups[&node].iter().enumerate() {
             while group.propose(payload(0)).await.is_err() {
@@ -99,7 +98,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until all replicas have applied the same: nobody votes for one that lacks something.
+    /// Waits until all replicas have the same applied index, since a lagging replica would get no votes.
     async fn even(&self) {
         for at in 0..GROUPS.len() {
             let applied =
@@ -131,7 +130,7 @@ async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_ea
                 group.read_index_by(&standings).await.unwrap();
             }
             assert!(replicas[at].1.entries().contains(&payload(n)), "entry {n} was acknowledged and is not seen");
-            // The second is not waited for, and perhaps not asked, when the first says enough.
+            // The second peer may not be contacted if the first completes the majority.
             assert!(cluster.wires.asked.load(Ordering::Relaxed) - before <= 2);
         }
     }
@@ -150,7 +149,7 @@ async fn a_replica_stands_at_once_for_a_leader_that_is_gone() {
     for (group, _) in &cluster.groups[&2] {
         group.succeed().await.unwrap();
     }
-    tokio::time::timeout(Duration::from_secs(60), cluster.led_by(2)).await.expect("nobody else ever stands");
+    tokio::time::timeout(Duration::from_secs(60), cluster.led_by(2)).await.expect("node 2 must take over");
     cluster.stop().await;
 }
 
@@ -160,7 +159,7 @@ async fn a_follower_that_is_slow_but_steady_does_not_keep_the_log_long() {
     cluster.led_by(1).await;
     cluster.even().await;
     *cluster.wires.slow.lock() = Some((NodeId(3), Duration::from_millis(100)));
-    // One fits into a message: the follower takes ten seconds for all of them.
+    // Only one entry fits in a message, so the follower needs ten seconds for all of them.
     let (group, _) = &cluster.groups[&1][0];
     for _ in 0..100 {
         group.propose(Bytes::from(vec![b'.'; 600 << 10])).await.unwrap();
@@ -168,7 +167,7 @@ async fn a_follower_that_is_slow_but_steady_does_not_keep_the_log_long() {
     let first = group.release_log().await.unwrap();
     assert!(
         group.inner.log.state.lock().purged.is_none_or(|purged| purged.index() < first),
-        "it has until the next time"
+        "the follower has until the next purge"
     );
     let covered = group.release_log().await.unwrap();
     assert!(cluster.groups[&3][0].0.applied_index() < covered, "the follower is not slow");

@@ -1,4 +1,4 @@
-//! Damaged logs: what is whole is replayed in order, and a log made of it goes on.
+//! Damaged logs: intact entries are replayed in order, and the rebuilt log is usable.
 
 use std::path::PathBuf;
 
@@ -67,7 +67,7 @@ async fn only_the_entries_of_damaged_bytes_are_lost_and_the_new_log_goes_on() {
             let mut salvage = read(&disk);
             let (journal, replayed) = replay(&mut salvage);
             let entries = journal.entries();
-            // One frame at most, or what was after it in a torn commit.
+            // At most one frame is lost, or the remainder of a torn commit.
             assert!(entries.len() + 2 >= ENTRIES, "{what}: {} entries are left", entries.len());
             let mut expected = (0..ENTRIES).map(payload);
             assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{what}: out of order");
@@ -95,7 +95,7 @@ async fn a_damaged_snapshot_is_reported_and_what_follows_it_is_replayed() {
     goes_on(&disk, &salvage, &replayed, journal).await;
 }
 
-/// Makes a new log, whose group leads itself and takes entries.
+/// Builds a new log and checks that its group elects itself and accepts entries.
 async fn goes_on(disk: &SimDisk, salvage: &Salvage, replayed: &Replayed, journal: Journal) {
     let entries = journal.entries();
     let new = NewLog::create(Arc::new(disk.clone()), ("/new".into(), NodeId(1)), clock(), metrics()).unwrap();

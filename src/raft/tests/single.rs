@@ -74,12 +74,12 @@ async fn a_snapshot_frees_the_log_and_bounds_the_replay() {
     host.shutdown().await;
 }
 
-/// Writes more than the log may hold, and on until it is short again.
+/// Writes past the log's size limit, and continues until the log has been trimmed.
 async fn write_until_short(host: &Host, busy: &Group) {
     for n in 0..2000 {
         busy.propose(payload(n)).await.unwrap();
     }
-    // Shortening runs beside the proposals; it is done once the extent says so.
+    // Trimming runs concurrently with the proposals, so poll the log's size.
     for n in 2000.. {
         busy.propose(payload(n)).await.unwrap();
         let extent = host.log_extent();
@@ -104,7 +104,7 @@ async fn groups_that_pin_a_long_log_are_snapshotted() {
 async fn a_group_without_a_majority_does_not_keep_the_log_long() {
     let disk = SimDisk::new(1);
     let (host, busy, _) = alone(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
-    // Its first entry, who is in it, is never committed.
+    // This group's first entry, its membership, is never committed.
     let members = (1..=3).map(|n| (ReplicaId(n), Peer { node: NodeId(n) })).collect();
     let begin = Bootstrap::Members { replica: ReplicaId(1), members };
     host.start_group(GroupId(9), Box::new(Journal::default()), begin).await.unwrap();
@@ -228,7 +228,7 @@ async fn a_deleted_group_does_not_come_back() {
 #[tokio::test]
 async fn readers_of_a_replica_that_was_removed_are_sent_away_at_once() {
     let disk = SimDisk::new(5);
-    // Time stands still: whoever waits for it to pass waits forever. There are other nodes that may be asked.
+    // The clock is frozen, so no deadline expires. The router has peers, so reads would normally be retried.
     let (still, router) = (Arc::new(ManualClock::at(0)), Arc::new(Router::over(Peers::default())));
     let (rng, disk) = (Arc::new(SeededRng::new(5)), Arc::new(disk));
     let host = Host::open_with_router(options(1), disk, still, rng, metrics(), router).await.unwrap();
@@ -256,7 +256,7 @@ async fn a_snapshot_goes_before_the_end_of_a_log_that_contradicts_it() {
     let last = group.applied_index();
     host.shutdown().await;
 
-    // Another leader's snapshot is on disk; that the log was cut before it is not.
+    // Another leader's snapshot reached the disk, but the truncation of the log did not.
     let writer = WriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 512, recycle: true };
     let log = Log::open(Arc::new(disk.clone()), "/node1/log".into(), writer, Shared::new(clock(), metrics())).unwrap();
     log.save_vote(&log.group(G).unwrap(), Vote::new(9, 2)).await.unwrap();
