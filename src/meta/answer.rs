@@ -1,10 +1,10 @@
-//! What meta answers, and why it refuses.
+//! Meta's replies to commands, including the reasons for rejection.
 //!
 //! ```text
-//! answer   version (1) | kind | fields        kinds: 1 done, 2 committed, 3 refused, 4 joined, 5 leased
+//! reply    version (1) | kind | fields        kinds: 1 done, 2 committed, 3 refused, 4 joined, 5 leased
 //! ```
 //!
-//! *Invariants:* a refusal changed nothing. Its text is for people, so it names what and where.
+//! *Invariants:* a rejected command changes nothing. Users see the error text, so it names the affected object.
 //!
 //! *Not here:* the rules (`state`).
 
@@ -16,78 +16,71 @@ use crate::error::{HasKind, Kind};
 use crate::model::{NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 
-/// What meta answers to a proposal.
+/// Meta's reply to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// It is so.
+    /// The command took effect.
     Done,
-    /// These versions hold the commit.
+    /// The commit is part of the listed table versions.
     Committed(Committed),
-    /// Nothing was changed.
+    /// The command was rejected and changed nothing.
     Refused(Refusal),
     /// The node belongs to the cluster.
     Joined {
-        /// Its id.
         node: NodeId,
-        /// Its replica of the meta group.
+        /// The node's replica of the meta group.
         meta_replica: ReplicaId,
     },
-    /// The lease is given, with a number above all that were given before.
+    /// The lease was granted with this fencing token, which exceeds all earlier ones.
     Leased(u64),
 }
 
-/// Where a commit went.
+/// The table versions that contain a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// The version per tenant that holds it, in the order of the commit. For a repeat of an older number it is a version
-    /// that holds it, not the first one that did.
+    /// One version per tenant, in the commit's order. For a retry of an older sequence number, this version contains
+    /// the commit but may not be the first that did.
     pub versions: Vec<(TenantId, u64)>,
-    /// Whether it had been decided before.
+    /// Whether the commit had already been applied.
     pub repeat: bool,
 }
 
-/// Why meta changed nothing.
+/// The reason why meta rejected a command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The entry cannot be read or contradicts itself.
+    /// The entry is malformed or inconsistent.
     #[error("entry cannot be applied: {0}")]
     Invalid(String),
     /// There is no cluster yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// There is another cluster already.
+    /// The cluster has a different id.
     #[error("the cluster is initialised as {0}")]
     OtherCluster(String),
-    /// The files may have been taken for orphans: upload them again.
-    #[error("the upload began {0} ms before the commit, longer than files without an entry are safe")]
+    /// The files may have been deleted as orphans and must be uploaded again.
+    #[error("the upload began {0} ms before the commit, so its files may have been deleted as orphans")]
     UploadTooOld(u64),
-    /// A repeat names a table that the first commit of this number did not have.
-    #[error("commit was decided before without the table of tenant {0}")]
+    /// A retry names a table that the original commit with this sequence number did not.
+    #[error("commit was already applied without the table of tenant {0}")]
     NotARepeat(String),
-    /// Too many commits wait for the bucket.
-    #[error("{0} bytes of commits wait for the bucket")]
+    /// Too many commits are waiting to be copied to the bucket.
+    #[error("{0} bytes of commits are waiting to be copied to the bucket")]
     Backlog(u64),
-    /// Too many commits of one table wait for the bucket.
+    /// Too many commits of one table are waiting to be copied to the bucket.
     #[error(
-        "{bytes} bytes of commits to the table of tenant {tenant} wait for the bucket: did another tool write into its log? \
-         See \"A table that another tool wrote\" in docs/operations.md"
+        "{bytes} bytes of commits to the table of tenant {tenant} are waiting to be copied to the bucket: \
+         did another tool write into its log? See \"A table that another tool wrote\" in docs/operations.md"
     )]
-    TableBacklog {
-        /// Whose table.
-        tenant: String,
-        /// Bytes that wait.
-        bytes: u64,
-    },
-    /// Decided on an older state: look again.
-    #[error("the placement of {} changed meanwhile", .0.name())]
+    TableBacklog { tenant: String, bytes: u64 },
+    /// The command was based on an outdated state and must be recomputed.
+    #[error("the placement of {} was changed concurrently", .0.name())]
     Stale(GroupId),
-    /// The cluster is not in a state that allows it.
+    /// The current state of the cluster does not allow the command.
     #[error("{0}")]
     Conflict(String),
-    /// No such node.
     #[error("node {0} is not part of the cluster")]
     UnknownNode(NodeId),
-    /// Another node has the lease, and was heard of.
+    /// Another node holds the lease, and it has not expired.
     #[error("node {0} holds the lease")]
     Held(NodeId),
 }
@@ -109,7 +102,6 @@ impl HasKind for Refusal {
 }
 
 impl Answer {
-    /// The answer's bytes.
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::default();
         w.number(VERSION);
@@ -149,7 +141,6 @@ impl Answer {
         w.0.into()
     }
 
-    /// Reads an answer's bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = open(bytes)?;
         let answer = match r.number()? {

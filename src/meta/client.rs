@@ -1,9 +1,13 @@
-//! Meta, from any node: proposes where it is led, reads what is applied here.
+//! Access to meta from any node: forwards proposals to the leader and reads the locally applied state.
 //!
-//! *Invariants:* a proposal that is answered took effect and is applied at the leader; [`Views`] of this node may follow a
-//! moment later, unless [`Client::barrier`] is waited for.
+//! *Terms:* a *view* is an immutable copy of the state that this node has applied.
 //!
-//! *Not here:* what commands do (`state`), who leads (`raft`).
+//! *Flow:* a proposal goes to the local replica, then to the leader it names, and is retried while there is no leader.
+//!
+//! *Invariants:* a proposal that returns a reply has been applied on the leader. This node's [`Views`] may lag behind;
+//! [`Client::barrier`] waits for them.
+//!
+//! *Not here:* the effects of commands (`state`), leader election (`raft`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,38 +26,36 @@ use crate::peers::Peers;
 use crate::proto::v1::{ProposeRequest, ReadIndexRequest};
 use crate::raft::{Group, GroupId, Members, RaftError, ReplicaId};
 
-/// How long a proposal waits for a leader, how often it asks again, and how long for one answer.
+/// For proposals: total wait for a leader, retry interval, and timeout of one request.
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(50);
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// How long a node may take to give a sign of life.
 const SIGN: Duration = Duration::from_millis(500);
 
-/// How long a leader may take to say who its members are.
+/// Timeout for fetching a group's members from its leader.
 const SAY: Duration = Duration::from_secs(2);
 
-/// A way to meta; clones share it.
+/// A cloneable handle to meta.
 #[derive(Clone)]
 pub struct Client {
-    /// This node's replica.
+    /// This node's replica of meta.
     pub group: Group,
-    /// What it has applied.
+    /// The state that the local replica has applied.
     pub views: Views,
-    /// Ways to the others.
     pub peers: Peers,
-    /// For how long to try.
+    /// Measures the retry deadlines.
     pub clock: Arc<dyn Clock>,
 }
 
 impl Client {
-    /// Proposes a command and gives meta's answer.
+    /// Proposes a command and returns meta's reply.
     pub async fn propose(&self, command: Command) -> Result<Answer, Error> {
         let reply = self.propose_entry(command.encode()).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        Answer::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("read meta's answer: {e}")))
+        Answer::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode meta's reply: {e}")))
     }
 
-    /// Proposes an encoded command and gives the encoded answer. While meta has no leader that takes a moment.
+    /// Proposes an encoded command and returns the encoded reply. Retries while meta has no leader.
     pub async fn propose_entry(&self, entry: Bytes) -> Result<Bytes, RaftError> {
         let deadline = self.clock.monotonic() + PATIENCE;
         loop {
@@ -78,11 +80,11 @@ impl Client {
         };
         let unreachable = |e: &dyn std::fmt::Display| RaftError::Unavailable {
             group,
-            reason: format!("ask its leader, replica {replica}: {e}"),
+            reason: format!("request to its leader, replica {replica}, failed: {e}"),
         };
         let mut client = self.peers.client(peer.node).map_err(|e| unreachable(&e))?;
         let asked = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
-        // What was sent may take effect, whether or not an answer comes back.
+        // A request that timed out may still take effect.
         let answered = tokio::time::timeout(ANSWER, asked).await.map_err(|_| RaftError::Unknown { group })?;
         let reply = answered.map_err(|status| unreachable(&status.message()))?.into_inner();
         match reply.failure {
@@ -91,8 +93,8 @@ impl Client {
         }
     }
 
-    /// Who is in a group, as its leader says; `None` while it has none that answers. This node's replica, `here`, is asked first:
-    /// a node need not reach itself by the address that it told the others.
+    /// Fetches a group's members from its leader; `None` if no leader responds. Tries the `local` replica first,
+    /// because a node may be unable to reach its own advertised address.
     pub async fn members_of(&self, group: GroupId, here: Option<Group>, nodes: BTreeSet<NodeId>) -> Option<Members> {
         if let Some(here) = here
             && let Some(members) = here.led_members().await
@@ -102,7 +104,7 @@ impl Client {
         self.members_by(group, nodes).await
     }
 
-    /// The same, asking these nodes and whom they name: a group may not be yet where it should be.
+    /// Fetches a group's members from `nodes`, following leader hints, since the group may not match its placement yet.
     pub async fn members_by(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Option<Members> {
         let mut ask: Vec<NodeId> = nodes.into_iter().collect();
         let mut asked = BTreeSet::new();
@@ -112,7 +114,7 @@ impl Client {
             let Ok(Ok(reply)) = tokio::time::timeout(SAY, answer).await else { continue };
             let reply = reply.into_inner();
             match reply.failure {
-                // It may be led by a replica that is to go.
+                // The leader may be a replica that is being removed.
                 Some(failure) if failure.leader_node != 0 => ask.push(NodeId(failure.leader_node)),
                 Some(_) => {}
                 None => {
@@ -128,7 +130,7 @@ impl Client {
         None
     }
 
-    /// Those of these groups, each with this node's replica of it, that none of the nodes `there` knows a leader of.
+    /// Returns the groups for which neither the given local replica nor the `reachable` nodes yield a leader.
     pub async fn leaderless(
         &self,
         groups: Vec<(GroupId, Option<Group>)>,
@@ -140,7 +142,7 @@ impl Client {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// The nodes that give a sign of life now, this one among them.
+    /// Probes all nodes and returns those that respond, including this node.
     pub async fn answering(&self) -> BTreeSet<NodeId> {
         let me = self.peers.me().map(|me| me.node);
         let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
@@ -150,29 +152,29 @@ impl Client {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Which shards have no majority now, and who does not answer; `None` if all have one.
+    /// Describes the shards without a majority and their unreachable nodes; `None` if all shards have a majority.
     pub async fn lack(&self) -> Option<String> {
         let answering = self.answering().await;
         let state = self.views.current();
         state.describe_lack(&state.without_majority(&answering), &answering)
     }
 
-    /// Whether it is of no use that `node` asks once more to be taken note of. One that is of the cluster stays so, even if it
-    /// would like to have a name that is taken.
+    /// Whether `node` should stop retrying a rejected announcement. A member stays in the cluster even if the name it
+    /// requests is taken.
     pub async fn is_final(&self, refusal: &Refusal, node: NodeId) -> bool {
         match refusal {
-            // Its own view may be from long ago.
+            // The local view may be stale.
             Refusal::Conflict(_) => self.barrier().await.is_ok() && !self.views.current().has(node),
             refusal => matches!(refusal.kind(), Kind::Invalid | Kind::NotFound),
         }
     }
 
-    /// Waits until everything meta answered before now is in the views of this node.
+    /// Waits until this node's views include every command that meta acknowledged before the call.
     pub async fn barrier(&self) -> Result<u64, RaftError> {
         let deadline = self.clock.monotonic() + PATIENCE;
         loop {
             match self.group.read_index().await {
-                // On its way from a voter to a learner a replica is neither for a moment.
+                // A voter that is being demoted to learner is briefly not a member.
                 Err(RaftError::NoSuchGroup { .. }) if self.clock.monotonic() < deadline => {
                     tokio::time::sleep(RETRY).await;
                 }

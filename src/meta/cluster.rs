@@ -1,9 +1,9 @@
-//! The machines of a cluster and which of them hold which replicas.
+//! The nodes of a cluster and the placement of replicas on them.
 //!
-//! *Invariants:* node and replica ids are given once, never again. A placement is what is *wanted*: a group's own
-//! membership follows it (`membership`) and may be behind.
+//! *Invariants:* node and replica ids are never reused. A placement is the *desired* state; a group's actual membership
+//! converges to it (`membership`) and may lag behind.
 //!
-//! *Not here:* what is wanted (`placement`), who may change it when (`state`).
+//! *Not here:* computing placements (`placement`), validating changes (`state`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::raft::{GroupId, ReplicaId};
 
 /// Group of the meta state machine.
 pub const META: GroupId = GroupId(0);
-/// Replicas wanted per shard unless the cluster was told another number.
+/// Default number of replicas per shard.
 pub const DEFAULT_REPLICATION: u32 = 3;
 
 /// The Raft group of a shard.
@@ -21,49 +21,46 @@ pub fn shard_group(epoch: Epoch, shard: ShardId) -> GroupId {
     GroupId::of_shard(epoch, shard)
 }
 
-/// The shard a group holds; `None` for meta.
+/// The shard that a group replicates; `None` for meta and alerting.
 pub fn shard_of_group(group: GroupId) -> Option<(Epoch, ShardId)> {
     group.shard()
 }
 
-/// Whether a node takes new replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum NodeStatus {
-    /// It does.
+    /// The node accepts new replicas.
     #[default]
     Active,
-    /// It does not, and loses those it has.
+    /// The node accepts no new replicas, and its existing ones are moved away.
     Draining,
 }
 
 /// A machine of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Node {
-    /// Its id.
     pub id: NodeId,
-    /// Its name, for people; no two nodes have the same.
+    /// A unique, human-readable name.
     pub name: String,
-    /// Where it stands, for spreading replicas; may be empty.
+    /// The failure domain, used to spread replicas; may be empty.
     pub zone: String,
-    /// Where other nodes reach it, `host:port`; empty if it never said.
+    /// Address for other nodes, as `host:port`; empty if never announced.
     pub grpc: String,
-    /// Where clients reach it, `host:port`; empty if it never said.
+    /// Address for clients, as `host:port`; empty if never announced.
     pub http: String,
-    /// Whether it takes new replicas.
     pub status: NodeStatus,
-    /// Version of its binary, as it last said, with its [protocol level](super::protocol); may be empty.
+    /// The last announced binary version, including the [protocol level](super::protocol); may be empty.
     pub version: String,
-    /// Its replica of the meta group; `None` for a node of the first release until it says so by joining again.
+    /// The node's meta replica; `None` for a node of the first release until it joins again.
     pub meta_replica: Option<ReplicaId>,
 }
 
 impl Node {
-    /// The name of a node in whose place another one of its name stands, because it lost its disk.
+    /// The new name of a node that lost its disk, whose replacement has taken over `name`.
     pub fn lost_name(name: &str, id: NodeId) -> String {
         format!("{name}-lost-{id}")
     }
 
-    /// Whether it lost its disk: it never comes back.
+    /// Whether the node lost its disk, in which case it never returns.
     pub fn is_lost(&self) -> bool {
         self.grpc.is_empty() && self.name.ends_with(&Self::lost_name("", self.id))
     }
@@ -74,7 +71,7 @@ impl Node {
 pub struct Placement {
     /// The voters, and the node of each.
     pub replicas: BTreeMap<ReplicaId, NodeId>,
-    /// Those that only watch; shards have none.
+    /// The non-voting replicas; shards have none.
     pub learners: BTreeMap<ReplicaId, NodeId>,
     /// The voter that should lead.
     pub preferred: Option<ReplicaId>,
@@ -96,14 +93,14 @@ impl Placement {
         self.replicas.values().copied().collect()
     }
 
-    /// Takes a node's replicas out.
+    /// Removes a node's replicas.
     pub(super) fn remove_node(&mut self, node: NodeId) {
         self.replicas.retain(|_, on| *on != node);
         self.learners.retain(|_, on| *on != node);
         self.preferred = self.preferred.filter(|replica| self.replicas.contains_key(replica));
     }
 
-    /// What contradicts itself, if something does.
+    /// Describes why the placement is invalid, if it is.
     pub(super) fn contradiction(&self, group: GroupId) -> Option<&'static str> {
         let all = self.replicas.len() + self.learners.len();
         let nodes: BTreeSet<NodeId> = self.replicas.values().chain(self.learners.values()).copied().collect();
@@ -116,7 +113,7 @@ impl Placement {
         if self.preferred.is_some_and(|replica| !self.replicas.contains_key(&replica)) {
             return Some("prefers a replica it does not have");
         }
-        (group.shard().is_some() && !self.learners.is_empty()).then_some("has learners, a shard has none")
+        (group.shard().is_some() && !self.learners.is_empty()).then_some("has learners, which shards forbid")
     }
 }
 
@@ -145,7 +142,7 @@ impl Writer {
         self
     }
 
-    /// A replica that may be absent: its eight bytes or none, with their number (ids are random, all bits are used).
+    /// Writes an optional replica id as 8 or 0 length-prefixed bytes. Ids are random and use all 64 bits.
     pub(super) fn replica(&mut self, replica: Option<ReplicaId>) -> &mut Self {
         match replica {
             Some(replica) => self.bytes(&replica.0.to_le_bytes()),
@@ -168,7 +165,7 @@ impl Reader {
         })
     }
 
-    /// A node as the first release wrote it.
+    /// Reads a node in the format of the first release.
     pub(super) fn node_v1(&mut self) -> Result<Node, Malformed> {
         Ok(Node { id: NodeId(self.number()?), name: self.text()?, zone: self.text()?, ..Node::default() })
     }

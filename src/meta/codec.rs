@@ -1,32 +1,30 @@
-//! Bytes of meta's log entries, answers and snapshots: variable-length integers and length-prefixed strings.
+//! Encoding primitives for meta's entries, replies and snapshots: varints and length-prefixed strings.
 //!
-//! *Invariants:* reading survives any bytes: lengths are checked against what is left before anything is allocated.
+//! *Invariants:* decoding is safe on any input: lengths are checked against the remaining bytes before allocating.
 //!
-//! *Not here:* what the fields mean (`command`, `state`).
+//! *Not here:* the meaning of the fields (`command`, `state`).
 
 use bytes::{Buf, Bytes};
 
 use crate::model::TenantId;
 
-/// Why bytes cannot be read.
+/// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// They end too early.
-    #[error("cut off")]
+    /// The input ends prematurely.
+    #[error("unexpected end of input")]
     CutOff,
     /// A number is longer than 64 bits.
     #[error("a number is too long")]
     Number,
-    /// A string is not UTF-8 or not a name.
+    /// A string is not UTF-8 or not a valid name.
     #[error("a string is malformed")]
     Text,
     /// An unknown kind of entry or an unknown format version.
     #[error("unknown kind or version {0}")]
     Unknown(u64),
-    /// Bytes are left over.
-    #[error("bytes left over")]
+    #[error("trailing bytes")]
     LeftOver,
-    /// The checksum does not match.
     #[error("checksum does not match")]
     Checksum,
 }
@@ -36,7 +34,7 @@ pub enum Malformed {
 pub struct Writer(pub Vec<u8>);
 
 impl Writer {
-    /// An unsigned number, LEB128.
+    /// Writes an unsigned number as LEB128.
     pub fn number(&mut self, mut n: u64) -> &mut Self {
         while n >= 0x80 {
             self.0.push(n as u8 | 0x80);
@@ -46,25 +44,25 @@ impl Writer {
         self
     }
 
-    /// A signed number, zigzag.
+    /// Writes a signed number in zigzag encoding.
     pub fn signed(&mut self, n: i64) -> &mut Self {
         self.number(((n << 1) ^ (n >> 63)) as u64)
     }
 
-    /// A number that may be absent: 0, or the number plus one.
+    /// Writes 0 for `None`, otherwise the number plus one.
     pub fn optional(&mut self, n: Option<u64>) -> &mut Self {
         // Versions and sequences count from 0 by ones: u64::MAX is never reached.
         self.number(n.map_or(0, |n| n.saturating_add(1)))
     }
 
-    /// Bytes with their length.
+    /// Writes length-prefixed bytes.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
     }
 
-    /// A string with its length.
+    /// Writes a length-prefixed string.
     pub fn text(&mut self, text: &str) -> &mut Self {
         self.bytes(text.as_bytes())
     }
@@ -102,12 +100,12 @@ impl Reader {
         Ok(self.number()?.checked_sub(1))
     }
 
-    /// A number of 32 bits.
+    /// Reads a number that must fit in 32 bits.
     pub fn number32(&mut self) -> Result<u32, Malformed> {
         u32::try_from(self.number()?).map_err(|_| Malformed::Number)
     }
 
-    /// The number of items that follow; each takes at least one byte, so no more can follow than bytes are left.
+    /// Reads an item count. Each item takes at least one byte, so the count cannot exceed the remaining bytes.
     pub fn count(&mut self) -> Result<usize, Malformed> {
         let n = self.number()?;
         if n > self.0.len() as u64 { Err(Malformed::CutOff) } else { Ok(n as usize) }
@@ -124,17 +122,16 @@ impl Reader {
         String::from_utf8(self.bytes()?.into()).map_err(|_| Malformed::Text)
     }
 
-    /// A tenant's name.
     pub fn tenant(&mut self) -> Result<TenantId, Malformed> {
         TenantId::new(&self.text()?).map_err(|_| Malformed::Text)
     }
 
-    /// Sixteen bytes.
+    /// Reads 16 length-prefixed bytes.
     pub fn uuid(&mut self) -> Result<uuid::Uuid, Malformed> {
         uuid::Uuid::from_slice(&self.bytes()?).map_err(|_| Malformed::Text)
     }
 
-    /// Sixteen bytes or none, with their number.
+    /// Reads 16 or 0 length-prefixed bytes.
     pub fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, Malformed> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {

@@ -1,19 +1,20 @@
-//! What can be proposed to meta.
+//! The commands that can be proposed to meta, and their encoding.
 //!
 //! ```text
 //! entry    version (1) | kind | fields
-//! kinds    1 init of the first release (only read), 2 register tenant, 3 commit, 4 copied, 5 init, 6 join,
-//!          7 status of a node, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 pulse, 15 begun,
-//!          16 commit with rules for other Delta tools (level 1), 17 group for rules and alerts (level 3),
-//!          18 time (level 6), 19 place of the bucket (level 6)
+//! kinds    1 init of the first release (read only), 2 register tenant, 3 commit, 4 copied, 5 init, 6 join,
+//!          7 set node status, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 renew leases,
+//!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
+//!          18 record time (level 6), 19 move bucket (level 6)
 //! ```
 //!
-//! A release that adds a kind gives it a [protocol level](super::protocol) and proposes it only once all nodes have that: older ones stop at it.
+//! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
+//! because older nodes stop at an unknown kind.
 //!
-//! *Invariants:* a command carries everything it depends on: time, ids and rendered log lines come from the proposer, so
-//! that replicas of different releases decide the same bytes.
+//! *Invariants:* a command carries all its inputs. Time, ids and rendered log lines come from the proposer, so that
+//! replicas of different releases produce the same bytes.
 //!
-//! *Not here:* what commands do (`state`), what meta answers (`answer`).
+//! *Not here:* the effects of commands (`state`), replies (`answer`).
 
 use bytes::Bytes;
 
@@ -24,90 +25,86 @@ use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableRules, TableSchema};
 
-/// Version of entries and answers.
+/// Format version of entries and replies.
 pub(super) const VERSION: u64 = 1;
 
 /// A change of the replicated state.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// Makes the cluster; repeating it is harmless.
+    /// Bootstraps the cluster; idempotent.
     Init(Init),
-    /// Notes that a tenant exists, before its first flush.
+    /// Registers a tenant before its first flush.
     RegisterTenant(TenantId),
     /// Decides the next version of one or more tables.
     Commit(Commit),
-    /// The bucket has these tables up to these versions.
+    /// Records that these tables were copied to the bucket up to these versions.
     Copied(Vec<(TenantId, u64)>),
-    /// Makes a machine a node, or says where a node is now.
+    /// Adds a node, or updates the details of an existing one.
     Join(Join),
-    /// Says whether a node takes new replicas.
+    /// Sets whether a node accepts new replicas.
     SetNodeStatus(NodeId, NodeStatus),
-    /// Takes a node out of the cluster.
     RemoveNode {
-        /// Which.
         node: NodeId,
-        /// Even if it should still hold replicas.
+        /// Removes the node even if voters are still placed on it.
         force: bool,
     },
-    /// Changes where replicas should be.
+    /// Changes the placements of groups.
     Place {
-        /// What each of these groups should have.
+        /// The new placement of each group.
         changes: Vec<(GroupId, Placement)>,
-        /// [`applied`](super::State::applied) of the state it was decided on.
+        /// The [`applied`](super::State::applied) index of the state from which the changes were computed.
         based_on: u64,
     },
-    /// Begins an epoch.
+    /// Starts a new epoch.
     Reshard {
-        /// Its number, one above the newest.
+        /// Must be one above the newest epoch.
         epoch: Epoch,
-        /// Where each shard's replicas should be, in the order of the shards.
+        /// The placement of each shard, in shard order.
         shards: Vec<Placement>,
     },
-    /// A shard of an ended epoch takes no samples anymore and holds none; with the last one its epoch is over.
+    /// Records that a shard of an old epoch is sealed and empty. The epoch is retired with its last shard.
     Emptied(GroupId),
-    /// Gives a lease to a node if nobody holds it.
+    /// Grants a lease unless another node holds it.
     Lease {
-        /// What is leased, like `compact/<tenant>`.
+        /// The leased resource, such as `compact/<tenant>`.
         name: String,
-        /// Who wants it.
+        /// The node that requests the lease.
         node: NodeId,
-        /// The last pulse that was heard of a holder that fell silent: if there was none since, it loses the lease.
+        /// The last renewal seen from an unresponsive holder, which loses the lease unless it has renewed since.
         silent_since: Option<u64>,
     },
-    /// Gives a lease back; `fence` says which one is meant.
+    /// Releases a lease, provided that `fence` matches.
     Release {
-        /// What was leased.
         name: String,
-        /// The number the lease was given with.
+        /// The fencing token with which the lease was granted.
         fence: u64,
     },
-    /// A sign of life of a node that holds leases.
+    /// Renews all leases of a node.
     Pulse(NodeId),
-    /// All first replicas of these groups are there: who founds them does not matter any more.
+    /// Records that all initial members of these groups have started, so meta can stop tracking them.
     Begun(Vec<GroupId>),
-    /// Makes the group of rules and alerts. Proposed only once every node knows what that is.
+    /// Creates the alerting group. Proposed only once every node supports it.
     FoundAlerting(Placement),
-    /// Notes what time it is, milliseconds.
+    /// Records the current time, in milliseconds.
     NoteTime(i64),
-    /// Says where the bucket is now.
+    /// Sets the bucket's new URL.
     MoveBucket(String),
 }
 
-/// The beginning of a cluster.
+/// The parameters for bootstrapping a cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Init {
-    /// The cluster's name for itself.
     pub cluster: ClusterId,
-    /// Its first node.
+    /// The cluster's first node.
     pub node: Node,
-    /// The bucket it uses, as a URL.
+    /// The URL of the bucket.
     pub bucket: String,
-    /// Replicas wanted per shard.
+    /// Desired number of replicas per shard.
     pub replication: u32,
     /// Number of shards.
     pub shards: u32,
-    /// The replica of every shard, in their order, all on the first node. Empty in entries of the first release: that
-    /// node places the replicas it has when it is started again.
+    /// One replica per shard, in shard order, all on the first node. Empty in entries of the first release, whose node
+    /// registers its replicas on its next start.
     pub shard_replicas: Vec<ReplicaId>,
     /// First epoch; above every epoch the restored tables have seen.
     pub epoch: Epoch,
@@ -115,67 +112,61 @@ pub struct Init {
     pub tables: Vec<RestoredTable>,
 }
 
-/// What a machine says that wants to be a node, or is one.
+/// The details of a node that joins the cluster or announces itself again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Join {
-    /// Its id; 0 if it has none yet.
+    /// 0 if the node has no id yet.
     pub node: NodeId,
-    /// The cluster it belongs to; `None` if it does not know one.
+    /// `None` if the node belongs to no cluster yet.
     pub cluster: Option<ClusterId>,
-    /// Its name.
     pub name: String,
-    /// Where it stands.
     pub zone: String,
-    /// Where other nodes reach it, `host:port`.
+    /// Address for other nodes, as `host:port`.
     pub grpc: String,
-    /// Where clients reach it, `host:port`.
+    /// Address for clients, as `host:port`.
     pub http: String,
-    /// Version of its binary.
     pub version: String,
-    /// The replica of meta it gets if it has none: fresh, chosen by the proposer.
+    /// A fresh id chosen by the proposer, used if the node has no meta replica yet.
     pub meta_replica: Option<ReplicaId>,
-    /// The bucket it was told to use; empty if it was told none.
+    /// The node's configured bucket; empty if none.
     pub bucket: String,
 }
 
-/// What the bucket says about a table that existed before the cluster.
+/// A table found in the bucket when the cluster was bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoredTable {
-    /// Whose table.
     pub tenant: TenantId,
-    /// Its Delta id.
+    /// The Delta table id.
     pub table_id: String,
-    /// Its newest version.
+    /// The newest table version.
     pub version: u64,
-    /// Version of its columns.
     pub schema_version: u32,
     /// Last transaction per application.
     pub transactions: Vec<(String, u64)>,
 }
 
-/// One flush (or compaction) of any number of tenants, decided as a whole.
+/// One flush or compaction, committed atomically for any number of tenants.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Commit {
-    /// Who commits: `shard-<epoch>-<n>`, see [`crate::store::layout::app_of`].
+    /// The committing application: `shard-<epoch>-<n>`, see [`crate::store::layout::app_of`].
     pub app: String,
-    /// Number of this commit within `app`. An application commits in the order of its numbers, leaving out at will;
-    /// a number that is not above the last one is a repeat.
+    /// Sequence number within `app`. Numbers ascend and may have gaps; a number that is not above the last one marks a
+    /// retry.
     pub sequence: u64,
-    /// The proposer's clock, milliseconds.
+    /// The proposer's clock, in milliseconds.
     pub timestamp_ms: i64,
     /// When the upload of the oldest file began, by the same clock.
     pub uploaded_ms: i64,
     /// The columns the files were written with, and the table's rules. A commit with rules is only proposed once every
     /// node can apply it, see [`super::upgrade`].
     pub schema: TableSchema,
-    /// One per tenant, each tenant once.
+    /// At most one element per tenant.
     pub tables: Vec<TableCommit>,
 }
 
-/// What a commit does to one table.
+/// A commit's changes to one table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableCommit {
-    /// Whose table.
     pub tenant: TenantId,
     /// The rendered lines of the log, see [`actions::commit_lines`].
     pub lines: Bytes,
@@ -187,7 +178,7 @@ impl Commit {
         Self { app, sequence, timestamp_ms, uploaded_ms, schema, tables: Vec::new() }
     }
 
-    /// Adds what happens to one tenant's table.
+    /// Adds the changes to one tenant's table.
     pub fn table(&mut self, tenant: TenantId, adds: &[AddFile], removes: &[RemoveFile]) -> &mut Self {
         let lines = actions::commit_lines(&self.app, self.sequence, self.timestamp_ms, adds, removes);
         self.tables.push(TableCommit { tenant, lines });
@@ -196,7 +187,6 @@ impl Commit {
 }
 
 impl Command {
-    /// The entry's bytes.
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::default();
         w.number(VERSION);
@@ -262,7 +252,6 @@ impl Command {
         w.0.into()
     }
 
-    /// Reads an entry's bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = open(bytes)?;
         let command = match r.number()? {
@@ -305,7 +294,7 @@ impl Command {
     }
 }
 
-/// Reads the version.
+/// Checks the format version and returns a reader for the rest.
 pub(super) fn open(bytes: &Bytes) -> Result<Reader, Malformed> {
     let mut r = Reader(bytes.clone());
     match r.number()? {

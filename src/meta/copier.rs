@@ -1,10 +1,12 @@
-//! Copies decided versions to the bucket, tenant by tenant, for as long as it takes.
+//! Copies committed table versions to the bucket, retrying until it succeeds.
 //!
-//! *Invariants:* every step may be repeated or interrupted: a copy is idempotent, and meta forgets a content only after the
-//! bucket was seen to hold it. Versions of a table reach the bucket in order, so a reader from outside never sees a gap. A
-//! table that cannot be copied does not hold up the others.
+//! *Invariants:*
+//! - Every step may be repeated or interrupted: copies are idempotent, and meta drops a version's content only once it
+//!   is confirmed to be in the bucket.
+//! - A table's versions reach the bucket in order, so an external reader never sees a gap.
+//! - A table that cannot be copied does not block the others.
 //!
-//! *Not here:* what a version holds (`state`), the write itself (`store::catalog::log`), when tables change their schema
+//! *Not here:* the content of a version (`state`), the write itself (`store::catalog::log`), schema upgrades
 //! (`upgrade`).
 
 use std::sync::Arc;
@@ -30,36 +32,32 @@ use crate::store::{self, Bucket};
 /// Tables copied at a time.
 const TABLES_IN_FLIGHT: usize = 8;
 
-/// How often a node that does not lead looks whether it does.
+/// How often a non-leader checks whether it has become the leader.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Waits after a failed round: the first, doubled up to the last.
+/// Initial and maximum delay after a failed round; the delay doubles each time.
 pub const WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
-/// Proposes an entry to meta's group and gives its answer.
+/// Proposes an entry to meta and returns the reply.
 pub type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
 
-/// The copier; runs on the leader of meta's group (elsewhere it would only repeat the work).
+/// Copies table versions. Active only on meta's leader, to avoid duplicate work.
 pub struct Copier {
-    /// Where to.
     pub bucket: Bucket,
-    /// For checkpoints.
+    /// Used to build checkpoints.
     pub tables: Arc<Tables>,
-    /// What was decided.
     pub views: Views,
-    /// How meta learns what was copied.
+    /// Reports copied versions to meta.
     pub propose: Propose,
-    /// What tables are to become.
+    /// The schema to which tables are upgraded.
     pub schema: TableSchema,
     /// Whether this node leads meta.
     pub leads: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// First and longest wait after a failed round, see [`WAITS`].
+    /// Initial and maximum delay after a failed round, see [`RETRY_BACKOFF`].
     pub waits: (Duration, Duration),
-    /// For the age of the backlog.
+    /// Measures the age of the backlog.
     pub clock: Arc<dyn Clock>,
-    /// Backlog.
     pub metrics: Metrics,
-    /// Requests.
     pub store_metrics: store::Metrics,
 }
 
@@ -70,10 +68,10 @@ impl Copier {
         let mut caught_up = self.clock.monotonic();
         loop {
             let state = self.views.current();
-            // Before the copies begin: whoever makes a backup waits until there is no backlog.
+            // Update the metrics before copying, because backups wait for the backlog to reach zero.
             self.note_backlog(caught_up);
             if state.backlog().0 > 0 && !(self.leads)() {
-                // Nobody says when this node comes to lead.
+                // Leadership changes are not signalled, so poll.
                 self.metrics.blocked.clear();
                 tokio::time::sleep(LOOK_AGAIN).await;
                 caught_up = self.clock.monotonic();
@@ -105,7 +103,7 @@ impl Copier {
         }
     }
 
-    /// Copies everything pending in `state` once; whether all of it is in the bucket and meta knows.
+    /// Tries once to copy everything pending in `state`. Returns whether all of it was copied and recorded in meta.
     pub async fn round(&self, state: &State) -> bool {
         let behind = state.tables.iter().filter(|(_, table)| !table.pending.is_empty());
         let work: Vec<_> = behind.map(|(tenant, table)| (tenant.clone(), table.clone())).collect();
@@ -132,11 +130,11 @@ impl Copier {
             }
             Err(e) => {
                 // Not the leader any more, or shutting down: the next leader finds the copies done.
-                tracing::debug!(error = %e, "copied table versions could not be noted");
+                tracing::debug!(error = %e, "copied table versions could not be recorded in meta");
                 return false;
             }
         }
-        // A flush adds a version to the tables of all tenants of its shard: they are due together.
+        // A flush adds a version to every tenant's table in its shard, so many checkpoints fall due together.
         let due = |(tenant, reached): (TenantId, u64)| async move {
             let Some(table) = state.tables.get(&tenant) else { return };
             self.checkpoint_if_due(&table.dir(&tenant), table.copied, reached).await;
@@ -145,25 +143,25 @@ impl Copier {
         complete
     }
 
-    /// Has meta bring the next tables to the newest schema; whether there is something to copy now.
+    /// Upgrades the next batch of tables to the newest schema. Returns whether this created versions to copy.
     async fn upgrade(&self, state: &State) -> bool {
         let schema = upgrade::schema_for(state, &self.schema);
         let Some(commit) = upgrade::next_commit(state, &schema, self.clock.now_ms()) else { return false };
         let tables = commit.tables.len();
         match (self.propose)(Command::Commit(commit).encode()).await.map(|answer| Answer::decode(&answer)) {
             Ok(Ok(Answer::Committed(committed))) if !committed.repeat => {
-                tracing::info!(tables, schema = schema.version, "tables were brought to the newest schema");
+                tracing::info!(tables, schema = schema.version, "upgraded tables to the newest schema");
                 true
             }
-            // Another node did it, or leads by now: the next change of the state is another chance.
+            // Another node was faster or is now the leader; retry on the next state change.
             answer => {
-                tracing::debug!(?answer, tables, "tables keep their schema for now");
+                tracing::debug!(?answer, tables, "schema upgrade postponed");
                 false
             }
         }
     }
 
-    /// Copies a table's versions in order until one fails; the last one that is in the bucket, if any was copied.
+    /// Copies a table's versions in order until one fails. Returns the last version copied, if any.
     async fn copy_table(&self, tenant: &TenantId, table: &Table) -> Option<u64> {
         let (dir, mut reached) = (table.dir(tenant), None);
         for (version, content) in table.pending() {
@@ -182,10 +180,10 @@ impl Copier {
                         self.metrics.blocked(tenant, table.pending.len());
                         tracing::error!(
                             %tenant, version, waiting = table.pending.len(), error = %e,
-                            "commits to a table wait: the bucket has another version of it than the cluster"
+                            "commits to a table are blocked: the version in the bucket differs from the cluster's"
                         );
                     } else {
-                        tracing::warn!(%tenant, version, error = %e, "table version not copied, will be repeated");
+                        tracing::warn!(%tenant, version, error = %e, "table version not copied, will retry");
                     }
                     break;
                 }
@@ -202,7 +200,7 @@ impl Copier {
         }
         let written = async {
             let snapshot = self.tables.exactly(dir, at).await?;
-            // It would not say any more which files another tool removed.
+            // A checkpoint would lose the record of which files another tool removed.
             match snapshot.foreign() {
                 Some(_) => Ok(false),
                 None => checkpoint::write(&self.bucket, &snapshot).await.map(|()| true),
@@ -212,7 +210,7 @@ impl Copier {
             Ok(written) => {
                 self.store_metrics.checkpoints_written.inc_by(u64::from(written));
             }
-            // It only saves readers work; the next multiple is another chance.
+            // Checkpoints only speed up reads; retry at the next multiple.
             Err(e) => tracing::warn!(table = %dir, version = at, error = %e, "checkpoint not written"),
         }
     }

@@ -1,9 +1,9 @@
-//! Keeps the horizons of all tables up to date as versions are decided, and on this node's disk for its next start.
+//! Updates table horizons as versions are committed, and saves them to the local disk for the next start.
 //!
-//! *Invariants:* nothing waits for it, and it asks the bucket for nothing. A version that is in the bucket before this node
-//! hears of it is missing here until a query reads the table. A disk that fails costs the copy, not the horizons.
+//! *Invariants:* this task blocks nothing and never reads the bucket. A version that reaches the bucket before this
+//! node sees it is missed until a query reads the table. A disk failure loses only the saved copy.
 //!
-//! *Not here:* what a horizon is (`store::catalog::horizon`), what it is used for (`query::heads`).
+//! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,17 @@ use crate::model::TenantId;
 use crate::store::Tables;
 use crate::store::catalog::{Horizon, HorizonFile};
 
-/// Follows what meta decides about tables.
+/// Tracks the table versions that meta commits.
 pub struct HorizonKeeper {
-    /// Where horizons are noted.
+    /// Holds the horizons in memory.
     pub tables: Arc<Tables>,
-    /// What was decided.
     pub views: Views,
-    /// Where the file is.
+    /// The disk that holds the horizon file.
     pub disk: Arc<dyn Disk>,
 }
 
 impl HorizonKeeper {
-    /// Follows until the state machine is gone or the future is dropped, which is safe at any point.
+    /// Runs until the state machine is gone or the future is dropped, which is safe at any point.
     pub async fn run(mut self, mut file: HorizonFile) {
         let mut seen = BTreeMap::new();
         loop {
@@ -45,7 +44,7 @@ impl HorizonKeeper {
         }
     }
 
-    /// Takes note of the versions that were decided since `seen`.
+    /// Updates the horizons of tables that changed since `seen`.
     async fn follow(&self, seen: &mut BTreeMap<TenantId, Arc<Table>>) {
         let state = self.views.current();
         for (tenant, table) in &state.tables {
@@ -55,13 +54,13 @@ impl HorizonKeeper {
             if let Some(version) = table.version {
                 self.tables.horizon(&table.dir(tenant), version, |version| table.pending_at(version));
             }
-            // A flush changes the tables of all its tenants.
+            // Yield, because one flush can change many tables.
             tokio::task::yield_now().await;
         }
         seen.clone_from(&state.tables);
     }
 
-    /// `None` when the process ends.
+    /// Returns `None` if the process is shutting down.
     async fn save(&self, mut file: HorizonFile, changed: BTreeMap<TenantId, Horizon>) -> Option<HorizonFile> {
         let tables = Arc::clone(&self.tables);
         let saving = disk::blocking(&*self.disk, move || {

@@ -1,10 +1,10 @@
-//! Leases as a node holds them: taken, kept while it lives, given back when they are dropped.
+//! The client side of leases: acquires them, renews them, and releases them on drop.
 //!
-//! *Invariants:* two nodes never both believe that they hold a lease: a holder stops believing it after [`LOST`] without a
-//! pulse that meta took note of, others wait for [`SILENT`] from the moment they see the last one. Only durations are
+//! *Invariants:* two nodes never both consider a lease theirs. A holder gives up after [`LEASE_VALIDITY`] without a
+//! committed renewal, while other nodes wait for [`TAKEOVER_DELAY`] after seeing the last renewal. Only durations are
 //! measured, each on one clock, so clocks may differ.
 //!
-//! *Not here:* who holds what (`state`), what is done under a lease (`compact`).
+//! *Not here:* the replicated lease table (`state`), the work done under a lease (`compact`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,31 +20,31 @@ use super::state::State;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::NodeId;
 
-/// How often a holder gives a sign of life, and everybody looks for those of others.
+/// How often a node renews its leases and checks the renewals of others.
 const PULSE: Duration = Duration::from_secs(5);
-/// How long a holder believes that it holds what it has.
+/// How long a holder considers its leases valid after a renewal.
 const LOST: Duration = Duration::from_secs(15);
-/// How long nothing must have been heard of a holder before others may take what it has.
+/// How long a holder must go without a renewal before other nodes may take its leases.
 const SILENT: Duration = Duration::from_secs(20);
 
-/// The leases of this node, and what it has heard of others.
+/// Manages this node's leases and tracks the renewals of other nodes.
 pub struct Leases {
     me: NodeId,
     meta: Client,
     known: Mutex<Known>,
-    /// Something was dropped.
+    /// Notified when a lease guard is dropped.
     dropped: Notify,
 }
 
 #[derive(Default)]
 struct Known {
-    /// What this node holds, or asks for.
+    /// The leases that this node holds or is acquiring.
     mine: BTreeSet<String>,
-    /// When the last pulse began that meta took note of.
+    /// The start time of the last committed renewal.
     pulsed: Duration,
-    /// How often this node was silent for so long that it may have lost what it held.
+    /// Number of gaps between renewals that were long enough to lose the leases.
     losses: u64,
-    /// The last pulse seen of each holder, and since when.
+    /// Each holder's last renewal, and when this node first saw it.
     heard: BTreeMap<NodeId, (u64, Duration)>,
 }
 
@@ -56,17 +56,16 @@ pub struct Held {
 }
 
 impl Leases {
-    /// No leases yet.
     pub fn new(me: NodeId, meta: Client) -> Arc<Self> {
         Arc::new(Self { me, meta, known: Mutex::default(), dropped: Notify::new() })
     }
 
-    /// Takes a lease; `None` if somebody has it, here or on another node.
+    /// Acquires a lease; `None` if it is already held, on this node or another.
     pub async fn take(self: &Arc<Self>, name: &str) -> Result<Option<Held>, Error> {
         if !self.known.lock().mine.insert(name.to_owned()) {
             return Ok(None);
         }
-        // Given back whatever happens from here on: an answer may be lost.
+        // Create the guard first, so that the lease is released even if the reply is lost.
         let mut held = Held { leases: Arc::clone(self), name: name.to_owned(), losses: 0 };
         let state = self.meta.views.current();
         let began = self.meta.clock.monotonic();
@@ -84,21 +83,21 @@ impl Leases {
                 Ok(Some(held))
             }
             Answer::Refused(Refusal::Held(_)) => Ok(None),
-            Answer::Refused(refusal) => Err(Error::new(refusal.kind(), format!("take lease {name}: {refusal}"))),
-            _ => Err(Error::new(Kind::Internal, format!("take lease {name}: meta answered something else"))),
+            Answer::Refused(refusal) => Err(Error::new(refusal.kind(), format!("acquire lease {name}: {refusal}"))),
+            _ => Err(Error::new(Kind::Internal, format!("acquire lease {name}: unexpected reply from meta"))),
         }
     }
 
-    /// Keeps what is held and gives back what was dropped; ends when dropped.
+    /// Renews held leases and releases dropped ones, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
             let again = tokio::time::timeout(PULSE, self.dropped.notified());
-            // Both mean: look again.
+            // A timeout and a notification are handled alike.
             let _ = again.await;
             let (state, now) = (self.meta.views.current(), self.meta.clock.monotonic());
             self.known.lock().listen(&state, now);
             if let Err(e) = self.keep(&state, now).await {
-                tracing::debug!(error = %e, "meta does not take note of this node's leases now");
+                tracing::debug!(error = %e, "could not renew or release this node's leases");
             }
         }
     }
@@ -118,14 +117,14 @@ impl Leases {
 }
 
 impl Known {
-    /// Notes that meta heard of this node; how often it may have lost everything by now.
+    /// Records a committed renewal and returns the updated `losses`.
     fn pulsed(&mut self, began: Duration) -> u64 {
         self.losses += u64::from(began.saturating_sub(self.pulsed) >= LOST);
         self.pulsed = self.pulsed.max(began);
         self.losses
     }
 
-    /// Notes which holders gave a sign of life.
+    /// Records new renewals by lease holders.
     fn listen(&mut self, state: &State, now: Duration) {
         self.heard.retain(|node, _| state.pulses.contains_key(node));
         for (node, pulse) in &state.pulses {
@@ -136,7 +135,7 @@ impl Known {
         }
     }
 
-    /// The last pulse of a node of which nothing was heard for long enough.
+    /// Returns a node's last renewal if it is at least [`TAKEOVER_DELAY`] old.
     fn silent(&self, node: NodeId, now: Duration) -> Option<u64> {
         let (pulse, since) = self.heard.get(&node)?;
         (now.saturating_sub(*since) >= SILENT).then_some(*pulse)
@@ -144,7 +143,7 @@ impl Known {
 }
 
 impl Held {
-    /// Whether this node may still do the work.
+    /// Whether the lease is still valid.
     pub fn is_mine(&self) -> bool {
         let (now, known) = (self.leases.meta.clock.monotonic(), self.leases.known.lock());
         now.saturating_sub(known.pulsed) < LOST && known.losses == self.losses
@@ -176,7 +175,7 @@ mod tests {
     fn a_holder_is_silent_only_after_a_while_without_a_new_pulse() {
         let (mut known, secs) = (Known::default(), Duration::from_secs);
         let pulse = |pulse| State { pulses: [(A, pulse)].into(), ..State::default() };
-        assert_eq!(known.silent(A, secs(100)), None, "nobody has listened yet");
+        assert_eq!(known.silent(A, secs(100)), None, "no renewal was observed yet");
         known.listen(&pulse(7), secs(100));
         known.listen(&pulse(7), secs(115));
         assert_eq!([119, 120].map(|at| known.silent(A, secs(at))), [None, Some(7)]);

@@ -1,10 +1,10 @@
 //! Meta's state machine: applies entries and publishes the state.
 //!
-//! *Invariants:* what is published is immutable; readers hold it as long as they like and never block an apply. An entry
-//! that cannot be read is refused by every replica alike, never skipped silently. One that only later releases know ends
-//! the process: they apply it, and going on would let replicas drift apart.
+//! *Invariants:* published states are immutable, so readers can hold them indefinitely without blocking an apply. Every
+//! replica rejects a malformed entry identically; none is skipped silently. An entry from a later release stops the
+//! process, because newer nodes apply it and the replicas would diverge.
 //!
-//! *Not here:* what commands do (`state`), bytes of snapshots (`snapshot`), consensus (`raft`).
+//! *Not here:* the effects of commands (`state`), snapshot encoding (`snapshot`), consensus (`raft`).
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::state::State;
 use crate::model::TenantId;
 use crate::raft::{SnapshotWriter, StateMachine};
 
-/// Largest snapshot that is read: 64 MiB of contents and a million tenants stay below.
+/// Maximum snapshot size to read; enough for the pending table versions and a million tenants.
 const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;
 
 /// The replicated state behind [`StateMachine`].
@@ -34,7 +34,7 @@ pub struct Machine {
 pub struct Views(watch::Receiver<Arc<State>>);
 
 impl Machine {
-    /// An empty state and where it is published.
+    /// Creates an empty state machine and a handle to its published state.
     pub fn new() -> (Self, Views) {
         let state = Arc::new(State::default());
         let (publish, views) = watch::channel(state.clone());
@@ -43,7 +43,6 @@ impl Machine {
 }
 
 impl Views {
-    /// The newest state.
     pub fn current(&self) -> Arc<State> {
         self.0.borrow().clone()
     }
@@ -68,13 +67,14 @@ impl Views {
 
 impl StateMachine for Machine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        // The published state shares this one, so this copies: a map of shared tables, by the minute, not per sample.
+        // The state is shared with readers, so this clones it. That is cheap: tables are shared, and entries arrive by
+        // the minute, not per sample.
         let state = Arc::make_mut(&mut self.state);
         state.applied = index;
         let answer = match Command::decode(entry) {
             Ok(command) => state.apply(command),
             Err(Malformed::Unknown(kind)) => {
-                panic!("entry {index} of meta is of a later release (kind {kind}): start this node with that release")
+                panic!("entry {index} of meta is from a later release (kind {kind}): start this node with that release")
             }
             Err(e) => Answer::Refused(Refusal::Invalid(e.to_string())),
         };

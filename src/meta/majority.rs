@@ -1,9 +1,9 @@
-//! Shards that can be neither read nor written because a majority of their replicas is on nodes that do not answer.
+//! Finds shards that can be neither read nor written because no majority of their replicas is reachable.
 //!
-//! *Invariants:* pure: it looks at where replicas should be, and at who answers. Nodes and shards are named as the cluster's
-//! status names them.
+//! *Invariants:* the result depends only on the placements and the reachable nodes. Nodes and shards are named as in
+//! the cluster status.
 //!
-//! *Not here:* asking nodes (`client`), how long a query waits (`query::majorities`).
+//! *Not here:* probing nodes (`client`), how long a query waits (`query::majorities`).
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use super::state::State;
 use crate::model::NodeId;
 use crate::raft::GroupId;
 
-/// Most nodes that a message names.
+/// Maximum number of nodes listed in a message.
 const NAMED: usize = 5;
 
 impl State {
-    /// The shards of whose replicas no majority is on nodes that are `answering`.
+    /// The shards that have no majority of replicas on `reachable` nodes.
     pub fn without_majority(&self, answering: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
         let shards = self.groups.iter().filter(|(group, _)| group.shard().is_some() && !self.emptied.contains(group));
         let lacks = shards.filter(|(_, placement)| {
@@ -25,7 +25,7 @@ impl State {
         lacks.map(|(group, _)| *group).collect()
     }
 
-    /// Says of `lacking`, which have no majority, which they are and who does not answer. `None` if there are none.
+    /// Describes the shards in `lacking` and their unreachable nodes; `None` if `lacking` is empty.
     pub fn describe_lack(&self, lacking: &BTreeSet<GroupId>, answering: &BTreeSet<NodeId>) -> Option<String> {
         let (first, more) = (lacking.first()?.name(), lacking.len() - 1);
         let placements = lacking.iter().filter_map(|group| self.groups.get(group));
@@ -42,7 +42,7 @@ impl State {
         })
     }
 
-    /// A node as messages name it.
+    /// The node's name for use in messages.
     pub fn name_of(&self, node: NodeId) -> String {
         let known = self.nodes.get(&node).filter(|node| !node.name.is_empty());
         known.map_or_else(|| format!("node {node}"), |node| node.name.clone())
@@ -56,7 +56,7 @@ mod tests {
     use crate::model::{Epoch, ShardId};
     use crate::raft::ReplicaId;
 
-    /// Shards by the nodes that have them; node `n` is named `n<n>`.
+    /// Builds a state from the nodes of each shard; node `n` is named `n<n>`.
     fn state(placed: &[&[u64]]) -> State {
         let mut state = State::default();
         for (shard, nodes) in (0..).zip(placed) {
@@ -86,6 +86,6 @@ mod tests {
         let all = "shard 0 and 2 more: no majority of their replicas answers (n2, n3, n4 do not)";
         assert_eq!(said(&placed, &[1]).as_deref(), Some(all));
         let even = "shard 0: no majority of its replicas answers (n2 does not)";
-        assert_eq!(said(&[&[1, 2]], &[1]).as_deref(), Some(even), "one of two is none");
+        assert_eq!(said(&[&[1, 2]], &[1]).as_deref(), Some(even), "one of two is no majority");
     }
 }

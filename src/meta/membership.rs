@@ -1,10 +1,10 @@
-//! From the membership a group has to the one it should have, step by step.
+//! Computes the next step from a group's current membership towards its placement.
 //!
-//! *Invariants:* pure; only the group's leader takes the steps. No step makes a voter of a replica that has not caught up,
-//! or removes one before its replacement votes, so a majority that has caught up keeps one. A step may be repeated or lost:
-//! the next one is told from what is so then.
+//! *Invariants:* the computation is pure, and only the group's leader executes steps. No step promotes a replica that
+//! has not caught up, or removes a voter before its replacement votes, so a caught-up majority is preserved. Steps may
+//! be repeated or lost, because each is derived from the current membership.
 //!
-//! *Not here:* what is wanted (`placement`), how a group changes (`raft`).
+//! *Not here:* computing placements (`placement`), executing changes (`raft`).
 
 use std::collections::BTreeSet;
 
@@ -12,24 +12,21 @@ use super::cluster::Placement;
 use crate::model::NodeId;
 use crate::raft::{Members, ReplicaId};
 
-/// What a leader does next.
+/// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// The group is as it should be, or must wait for replicas to catch up.
+    /// The group matches its placement, or must wait for replicas to catch up.
     Nothing,
-    /// Let a replica follow.
     AddLearner(ReplicaId, NodeId),
-    /// Make exactly these the voters; those left out leave the group.
+    /// Replaces the voters; the other voters leave the group.
     ChangeVoters(BTreeSet<ReplicaId>),
-    /// Let these no longer follow.
     RemoveLearners(BTreeSet<ReplicaId>),
-    /// Hand over leading.
     TransferLeader(ReplicaId),
 }
 
-/// What is wanted, by the replicas a group has: a voter on a wanted node stays, also where the placement names a fresh one
-/// there. It was moved away and back before it could leave, and a node has one replica of a group. One that only follows
-/// gives way to the fresh one: its node may never have begun it, and would be waited for without end.
+/// Adapts a placement to the existing members. A voter on a desired node stays even if the placement names a new
+/// replica there: the placement moved away and back before the voter left, and a node has only one replica per group. A
+/// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
 pub fn attainable(wanted: &Placement, members: &Members) -> Placement {
     let stays = |node: &NodeId| {
         let on = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
@@ -41,8 +38,8 @@ pub fn attainable(wanted: &Placement, members: &Members) -> Placement {
     Placement { replicas, learners, preferred }
 }
 
-/// The next step of the leader `me` from `members` to `wanted`; `caught_up` are the replicas that follow it closely, `unheard`
-/// those that never answered it. Only nodes that `may_lead` are handed the lead.
+/// Returns the next step for the leader `me` from `members` towards `desired`. `caught_up` and `never_responded`
+/// describe replication from this leader. Leadership is transferred only to nodes that satisfy `may_lead`.
 pub fn next(
     members: &Members,
     wanted: &Placement,
@@ -52,11 +49,11 @@ pub fn next(
     may_lead: &dyn Fn(NodeId) -> bool,
 ) -> Step {
     if !members.is_joint() && !members.voters.contains_key(&me) {
-        // It has left, and leads only until that is decided: whoever is elected then goes on.
+        // This replica was removed and leads only until that commits; the next leader continues.
         return Step::Nothing;
     }
-    // A voter that was among the first may never have begun, and its node has the fresh one that is wanted there. Which of the
-    // two is there shows when the fresh one is let in: only one of them can catch up.
+    // An initial member may never have started, and its node may run the newly placed replica instead. Adding the new
+    // replica reveals which one exists, since only that one can catch up.
     let mut heard = members.clone();
     heard.voters.retain(|replica, _| *replica == me || !unheard.contains(replica));
     let wanted = &attainable(wanted, &heard);
@@ -65,8 +62,8 @@ pub fn next(
     let ready = !wanted.replicas.is_empty() && wanted.replicas.keys().all(|r| present(r) && close(r));
     let voters: BTreeSet<ReplicaId> = wanted.replicas.keys().copied().collect();
     if members.is_joint() {
-        // A change left behind by another leader: nothing else goes on before it ends. Whoever has just been elected does
-        // not know yet who follows; with less than a majority of both sides entries would be on fewer nodes.
+        // First finish the joint change left by another leader. A new leader has no replication progress yet, so wait
+        // for a majority of both voter sets; otherwise entries would end up on fewer nodes.
         let able: BTreeSet<ReplicaId> = members.voters.keys().copied().filter(|r| close(r)).collect();
         let holds = |side: &BTreeSet<ReplicaId>| side.intersection(&able).count() * 2 > side.len();
         if ready {
@@ -80,7 +77,7 @@ pub fn next(
     }
     let right = members.voters.keys().eq(wanted.replicas.keys());
     if !right && ready {
-        // A leader that is to go hands over first if it can: otherwise the group waits for an election.
+        // A departing leader transfers leadership first if it can, to spare the group an election timeout.
         let takes_over = |replica: &ReplicaId| members.voters.get(replica).is_some_and(|node| may_lead(*node));
         let heir = wanted.preferred.into_iter().chain(voters.iter().copied()).find(takes_over);
         return match heir {

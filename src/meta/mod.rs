@@ -1,7 +1,18 @@
-//! Meta: the small replicated state that says who and where, and which version of a table holds what.
+//! Meta: the small replicated state that tracks nodes, placements, leases and table versions.
 //!
-//! *Invariants:* no sample and no list of blocks lives here: of each table only its version, the last transaction per
-//! application, and the commits on their way to the bucket. The data path reads a published view and never waits on meta.
+//! *Terms:*
+//! - placement: the desired replicas of a group and their nodes.
+//! - application: a writer of table commits, such as a shard, with its own sequence numbers.
+//! - view: an immutable copy of the state that this node has applied.
+//! - backlog: table versions that are committed but not yet copied to the bucket.
+//!
+//! *Flow:*
+//! 1. [`Client`] sends a [`Command`] to meta's leader.
+//! 2. Every replica applies it to its [`State`] and publishes the result through [`Views`].
+//! 3. [`Copier`] writes new table versions to the bucket; group leaders converge on new placements.
+//!
+//! *Invariants:* meta stores no samples and no block lists. Per table it keeps only the version, the last transaction
+//! per application, and the backlog. The data path reads a published view and never waits on meta.
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 

@@ -1,28 +1,27 @@
-//! What time it was lately, as the cluster has decided: samples expire only by a clock that has run evenly for a while.
+//! The time last recorded in meta, which protects retention against clock jumps.
 //!
-//! *Invariants:* pure. After a jump, of a clock that was set or of a cluster that was away, nothing expires for [`WAIT_MS`] by that same
-//! clock: somebody can notice a wrong one before it costs data.
+//! *Invariants:* all functions are pure. After a jump, caused by a clock change or a long outage, no samples expire for
+//! [`WAIT_MS`] on the new clock. This lets an operator notice a wrong clock before data is lost.
 //!
-//! *Not here:* what expires (`compact::expiry`).
+//! *Not here:* which data expires (`compact::expiry`).
 
-/// A clock that moves further between two notes has jumped, milliseconds.
+/// A larger difference between two recorded times counts as a jump.
 const JUMP_MS: i64 = 2 * 24 * 3_600_000;
-/// For how long nothing expires after that, milliseconds.
+/// How long expiry is suspended after a jump.
 const WAIT_MS: i64 = 24 * 3_600_000;
-/// How often the time is noted, milliseconds.
+/// How often the time is recorded.
 const INTERVAL_MS: i64 = 3_600_000;
 
-/// The last time that was noted.
+/// The last recorded time and clock jump, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotedTime {
-    /// It, milliseconds.
     pub last_ms: i64,
-    /// What the clock showed after its last jump.
+    /// The first time recorded after the last jump.
     pub jumped_ms: Option<i64>,
 }
 
 impl NotedTime {
-    /// What is known after another note. A cluster that has data and never noted the time cannot know whether its clock has jumped.
+    /// Returns the state after recording `now_ms`. A cluster with data but no earlier record must assume a jump.
     pub fn after(before: Option<Self>, now_ms: i64, has_data: bool) -> Self {
         let (has_jumped, jumped_ms) = match before {
             Some(before) => (before.is_far_from(now_ms), before.jumped_ms),
@@ -31,12 +30,12 @@ impl NotedTime {
         Self { last_ms: now_ms, jumped_ms: if has_jumped { Some(now_ms) } else { jumped_ms } }
     }
 
-    /// Whether samples may expire by a clock that shows this.
+    /// Whether `now_ms` can be trusted for expiring samples.
     pub fn is_settled(&self, now_ms: i64) -> bool {
         !self.is_far_from(now_ms) && self.jumped_ms.is_none_or(|jumped| now_ms.saturating_sub(jumped) >= WAIT_MS)
     }
 
-    /// Whether it is time for another note.
+    /// Whether the time should be recorded again.
     pub fn is_due(&self, now_ms: i64) -> bool {
         now_ms.abs_diff(self.last_ms) >= INTERVAL_MS as u64
     }

@@ -1,11 +1,19 @@
-//! Where replicas should be: from the machines there are to the placements that should change.
+//! Computes replica placements from the nodes of the cluster.
 //!
-//! *Invariants:* pure, and at rest where nothing is wrong: replicas stay where they are unless their node drains or is
-//! gone, their number or their spread over zones is wrong, or their node holds more than its share. Spread over zones goes
-//! before even load. Voters are odd in number. A group of which no majority lives is left alone: nothing could change it;
-//! so is one that has not begun.
+//! *Terms:*
+//! - usable node: a node that is live and not draining.
+//! - load: the number of shard replicas on a node; its *share* is the maximum load it should have.
 //!
-//! *Not here:* making a group's membership equal to its placement (`membership`), who lives (the caller says).
+//! *Flow:* place meta, alerting and the shards, then balance the load, then balance the leaders.
+//!
+//! *Invariants:*
+//! - Planning is pure and stable. Replicas move only if their node is draining, down or above its share, or if their
+//!   number or zone spread is wrong.
+//! - Zone spread takes priority over even load.
+//! - The number of voters is odd.
+//! - A group that has no live majority, or is still bootstrapping, is not moved.
+//!
+//! *Not here:* reconciling membership with the placement (`membership`), liveness (supplied by the caller).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,13 +27,13 @@ use crate::raft::{GroupId, ReplicaId};
 pub mod copies;
 mod leaders;
 
-/// Most groups whose placement changes at a time: each copies a head to another node.
+/// Maximum number of groups changed per plan; each move copies a head to another node.
 pub const MOVES: usize = 4;
-/// Most voters of meta, and of the group of rules and alerts.
+/// Maximum number of voters in the meta and alerting groups.
 pub const META_VOTERS: usize = 5;
 
-/// The placements that should change, at most [`MOVES`]; none if all is well. The caller asks again when the groups have
-/// followed. `live` says which nodes are there, with some patience; `fresh` gives replica ids never given before.
+/// Returns up to [`MAX_MOVES`] placement changes. The caller plans again once the groups have converged. `live` reports
+/// node liveness, with a grace period; `fresh` generates unused replica ids.
 pub fn plan(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
@@ -40,8 +48,7 @@ pub fn plan(
     plan.changes.into_iter().collect()
 }
 
-/// Where the shards of a new epoch should be, for [`Command::Reshard`](super::Command::Reshard); empty if no node can take
-/// any.
+/// Places the shards of a new epoch, for [`Command::Reshard`](super::Command::Reshard); empty if no node is usable.
 pub fn place_epoch(
     state: &State,
     epoch: Epoch,
@@ -63,7 +70,7 @@ pub fn place_epoch(
     new.map(|(_, placement)| placement).collect()
 }
 
-/// Where the group of rules and alerts should be at first; `None` if no node can take it.
+/// Returns the initial placement of the alerting group; `None` if no node is usable.
 pub fn place_alerting(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
@@ -78,9 +85,8 @@ pub fn place_alerting(
 struct Plan<'a> {
     state: &'a State,
     fresh: &'a mut dyn FnMut() -> ReplicaId,
-    /// The nodes that take replicas.
+    /// The live nodes that accept replicas.
     usable: BTreeMap<NodeId, &'a Node>,
-    /// The nodes that are there.
     live: BTreeSet<NodeId>,
     /// Shard replicas per node, changes included.
     load: BTreeMap<NodeId, usize>,
@@ -112,7 +118,7 @@ impl<'a> Plan<'a> {
         self.changes.len() >= MOVES
     }
 
-    /// A group's placement, changed or not.
+    /// A group's placement, including planned changes.
     fn placement(&self, group: GroupId) -> &Placement {
         static NONE: Placement = Placement { replicas: BTreeMap::new(), learners: BTreeMap::new(), preferred: None };
         self.changes.get(&group).or_else(|| self.state.groups.get(&group)).unwrap_or(&NONE)
@@ -128,7 +134,7 @@ impl<'a> Plan<'a> {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
-    /// Most shard replicas a node should hold.
+    /// Maximum number of shard replicas that a node should hold.
     fn share(&self) -> usize {
         let replicas = self.shards * odd(self.replication.min(self.usable.len()));
         replicas.div_ceil(self.usable.len().max(1)) + 1
@@ -142,7 +148,7 @@ impl<'a> Plan<'a> {
         if !self.has_majority(&before.voting_nodes()) {
             return;
         }
-        // Nodes that never said which replica of meta they have cannot be placed.
+        // Nodes that never announced their meta replica cannot be placed.
         let known = |node: &NodeId| self.state.nodes.get(node).and_then(|n| n.meta_replica).map(|r| (r, *node));
         let chosen = self.choose(META, &before.voting_nodes(), META_VOTERS, false);
         let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().filter_map(known).collect();
@@ -155,7 +161,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Rules and alerts are on all nodes, as meta is: each of them evaluates some.
+    /// Like meta, the alerting group has a replica on every node, because every node evaluates rules.
     fn settle_alerting(&mut self) {
         let group = GroupId::ALERTING;
         if !self.state.groups.contains_key(&group) || self.state.founders.contains_key(&group) {
@@ -190,7 +196,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Takes replicas from nodes that hold more than their share, as long as no group's spread over zones gets worse.
+    /// Moves replicas off nodes that exceed their share, without worsening any group's zone spread.
     fn even_load(&mut self) {
         while !self.is_full() {
             let share = self.share();
@@ -203,7 +209,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// A replica to take from a node, and where to.
+    /// Picks a replica to move off `from`; returns its group, source and target.
     fn relief(&self, from: NodeId, share: usize) -> Option<(GroupId, NodeId, NodeId)> {
         let groups = self.shard_groups().filter(|group| !self.changes.contains_key(group));
         let moves = groups.filter_map(|group| {
@@ -222,18 +228,18 @@ impl<'a> Plan<'a> {
         moves.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, group, to)| (group, from, to))
     }
 
-    /// The nodes a group's voters should be on, given where they are.
+    /// Chooses the nodes for a group's voters, starting from the current ones.
     fn choose(&self, group: GroupId, now: &BTreeSet<NodeId>, most: usize, weigh: bool) -> BTreeSet<NodeId> {
         if !now.is_empty() && !self.has_majority(now) {
             return now.clone();
         }
         let (mut chosen, others): (BTreeSet<_>, BTreeSet<_>) = now.iter().partition(|n| self.usable.contains_key(n));
-        // A node that is not there now may come back: it keeps its place unless another one takes it.
+        // An unreachable node may return, so it keeps its replica unless another node can take it.
         let active = |n: &Node| n.status == NodeStatus::Active && !n.is_lost();
         let active = |node: &NodeId| self.state.nodes.get(node).is_some_and(active);
         let mut away: Vec<NodeId> = others.into_iter().filter(active).collect();
         let wanted = odd(most.min(self.usable.len() + away.len()));
-        // A healthy replica does not go because a disk was lost.
+        // Never remove a healthy replica because another node lost its disk.
         let has_lost = now.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
         if wanted == 0 || (has_lost && wanted < chosen.len()) {
             return now.clone();
@@ -280,7 +286,7 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// A replica that would stand better in another zone.
+    /// Finds a move (from, to) that improves the zone spread.
     fn better_spread(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<(NodeId, NodeId)> {
         let zones = self.zones(chosen);
         let crowd = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
@@ -308,7 +314,7 @@ impl<'a> Plan<'a> {
         zones
     }
 
-    /// How far a node is from a group: weighted rendezvous hashing, where a node weighs what it may still take.
+    /// Scores a node for a group, lower being better: rendezvous hashing, optionally weighted by spare capacity.
     fn distance(&self, group: GroupId, node: NodeId, weigh: bool) -> f64 {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&group.0.to_le_bytes());
@@ -319,7 +325,7 @@ impl<'a> Plan<'a> {
         -unit.ln() / room.max(0.001)
     }
 
-    /// Notes that a group's voters should be on these nodes; replicas keep their ids.
+    /// Plans a group's voters on `nodes`; existing replicas keep their ids.
     fn change(&mut self, group: GroupId, nodes: &BTreeSet<NodeId>) {
         let before = self.placement(group).clone();
         let mut after = before.clone();

@@ -4,11 +4,11 @@
 //! used once [`State::protocol_level`](super::State::protocol_level) has reached its level, that is, once no node of an
 //! earlier release is left.
 //!
-//! A node announces its level inside the text of its version, as `0.1.0+level.1`. Nodes that know nothing of levels keep and
-//! forward that text unchanged, so all replicas of meta have equal states; a field of its own would be lost there.
+//! A node announces its level in its version string, as in `0.1.0+level.1`. Nodes that predate levels store and forward
+//! that string unchanged, so all meta replicas stay identical; they would drop a separate field.
 //!
-//! *Invariants:* a level never changes its meaning. Proposers look at the level, `apply` does not: a replica that replays old
-//! entries may see other nodes than the proposer saw, so a command carries what follows from the level.
+//! *Invariants:* a level never changes its meaning. Only proposers check the level, never `apply`: a replica replaying
+//! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
 pub const CURRENT: u32 = 6;
@@ -16,25 +16,25 @@ pub const CURRENT: u32 = 6;
 /// Tables may name a Delta writer feature.
 pub const TABLE_WRITER_FEATURE: u32 = 1;
 
-/// Nodes tell each other the time on their clocks.
+/// Nodes report their clocks to each other.
 pub const CLOCKS: u32 = 2;
 
-/// The node that takes a request judges which samples are late, and stores old ones without the heads.
+/// The node that receives a write classifies late samples, and stores old ones without passing through heads.
 pub const LATENESS: u32 = 2;
 
-/// There may be a group for rules and alerts: older nodes take any group that is not meta for a shard.
+/// The alerting group may exist. Older nodes treat every group except meta as a shard.
 pub const ALERTING: u32 = 3;
 
-/// Groups of rules that are set may adopt alerts of others.
+/// A rule group that is being set may adopt alerts from other groups.
 pub const ADOPTED_ALERTS: u32 = 4;
 
 /// Results of rules that are too large for one entry are decided in parts.
 pub const DECISIONS_IN_PARTS: u32 = 5;
 
-/// Samples expire, by a time that meta notes, and nodes tell each other how long they keep them.
+/// Samples expire based on the time recorded in meta, and nodes report their retention settings to each other.
 pub const RETENTION: u32 = 6;
 
-/// The alerting group elects replicas of senders.
+/// The alerting group elects the active replica of each HA pair.
 pub const ELECTIONS: u32 = 6;
 
 /// The bucket may be moved.
@@ -43,12 +43,12 @@ pub const MOVED_BUCKET: u32 = 6;
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 
-/// The version that this node announces: that of its package, with its level.
+/// The version that this node announces: the package version plus the protocol level.
 pub fn announced_version() -> String {
     format!("{}+{LEVEL}.{CURRENT}", env!("CARGO_PKG_VERSION"))
 }
 
-/// The level in an announced version; 0 if it has none, as those of revision 6f0d784 and before.
+/// The level in an announced version; 0 if it has none.
 pub fn level_of(version: &str) -> u32 {
     let mut build = version.split_once('+').map_or("", |(_, build)| build).split('.');
     let level = build.find(|part| *part == LEVEL).and_then(|_| build.next());
@@ -69,7 +69,7 @@ mod tests {
         let announced = announced_version();
         assert_eq!((release_of(&announced), level_of(&announced)), (env!("CARGO_PKG_VERSION"), CURRENT));
         let levels = ["0.1.0+level.1", "0.3.0-rc.1+level.12", "1.0.0+git.abc.level.3.dirty"].map(level_of);
-        assert_eq!(levels, [1, 12, 3], "other nodes announce these texts: they are read like this for ever");
+        assert_eq!(levels, [1, 12, 3], "other nodes announce these strings, so their meaning must not change");
     }
 
     #[test]

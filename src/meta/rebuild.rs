@@ -1,8 +1,8 @@
-//! A cluster from a bucket alone: finds the tables and where they stand.
+//! Rebuilds a cluster's table state from the bucket alone.
 //!
-//! *Invariants:* the new cluster's epoch is above every epoch that ever flushed into the bucket, so its transaction ids
-//! cannot be mistaken for repeats of old ones. No cluster is made over a table that another tool has changed: it would lack
-//! what that tool replaced.
+//! *Invariants:* the new epoch exceeds every epoch that ever flushed to the bucket, so new transaction ids cannot be
+//! mistaken for retries. Rebuilding fails if another tool has changed a table, because the data it replaced would be
+//! missing.
 //!
 //! *Not here:* samples that were only in the lost cluster's logs.
 
@@ -19,7 +19,7 @@ use crate::store::layout::{self, Spelling, TableDir};
 /// Tables read at a time.
 const TABLES_IN_FLIGHT: usize = 8;
 
-/// What a bucket holds, for [`super::Init`].
+/// The state found in a bucket, for [`super::Init`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
     /// The first epoch free to use: 1 for an empty bucket.
@@ -28,11 +28,11 @@ pub struct Restored {
     pub tables: Vec<RestoredTable>,
 }
 
-/// Reads the newest version of every table in the bucket. Any node that makes a new cluster over a bucket calls this first.
+/// Reads the newest version of every table in the bucket. A node calls this before it bootstraps a cluster.
 pub async fn restore(tables: &Tables) -> Result<Restored, Error> {
     let found = tables.all().await?;
     if let Some(two) = found.windows(2).find(|two| two[0].tenant() == two[1].tenant()) {
-        let reason = format!("it is of the same tenant as {}; move one of them out of the bucket", two[0]);
+        let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", two[0]);
         return Err(Error::corrupt(&two[1], reason));
     }
     let read = |dir: TableDir| async move { tables.latest(&dir).await };
@@ -42,7 +42,7 @@ pub async fn restore(tables: &Tables) -> Result<Restored, Error> {
         let (dir, tenant) = (snapshot.dir(), snapshot.tenant());
         let made_in = TableDir::new(tenant, Spelling::of_table(snapshot.table_id()));
         if *dir != made_in {
-            return Err(Error::corrupt(dir, format!("the table was made in {made_in} and has to be there")));
+            return Err(Error::corrupt(dir, format!("the table was created in {made_in}; move it back there")));
         }
         if let Some(commit) = snapshot.foreign() {
             let (tenant, bucket) = (snapshot.tenant().clone(), tables.bucket().url().to_owned());

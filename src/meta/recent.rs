@@ -1,8 +1,8 @@
-//! Lets a read see what meta decided before it: above all a newer epoch, whose shards hold samples that are acknowledged.
+//! A best-effort read barrier on meta, mainly so that a query does not miss acknowledged samples in a newer epoch.
 //!
-//! *Invariants:* after [`Recent::catch_up`] the views of this node hold everything meta answered before it began, if meta
-//! answers. If it does not, it says so and reads go on: that shards moved on meanwhile is seen by those that are sealed
-//! (`query::heads`).
+//! *Invariants:* if [`MetaBarrier::catch_up`] succeeds, this node's views include everything that meta acknowledged
+//! before the read began. If meta is unavailable, it returns `false` and the read continues; sealed shards then reveal
+//! a missed reshard (`query::heads`).
 //!
 //! *Not here:* the views (`machine`), read indexes (`raft`).
 
@@ -13,38 +13,37 @@ use parking_lot::Mutex;
 use super::client::Client;
 use crate::raft::{Group, Standings};
 
-/// How long a read waits for meta, and for how long none asks again after one waited in vain.
+/// How long a read waits for meta, and how long reads skip meta after a failure.
 const PATIENCE: Duration = Duration::from_millis(500);
 const GIVEN_UP: Duration = Duration::from_secs(5);
 
-/// Asks meta, and remembers that it did not answer.
+/// Catches up with meta before a read, backing off while meta is unavailable.
 pub struct Recent {
     meta: Client,
-    /// Nobody asks before.
+    /// Reads skip meta until this monotonic time.
     asks_from: Mutex<Duration>,
 }
 
 impl Recent {
-    /// Through this way to meta.
     pub fn new(meta: Client) -> Self {
         Self { meta, asks_from: Mutex::default() }
     }
 
-    /// The group to ask, unless meta is taken for away.
+    /// Meta's group; `None` while backing off.
     pub fn group(&self) -> Option<&Group> {
         (self.meta.clock.monotonic() >= *self.asks_from.lock()).then_some(&self.meta.group)
     }
 
-    /// Waits until this node knows what meta decided before `standings` were asked for, or until meta is taken for away;
-    /// whether it knows.
+    /// Waits until this node has applied everything meta committed before `statuses` were requested. Returns `false` if
+    /// meta is unavailable.
     pub async fn catch_up(&self, standings: &Standings) -> bool {
         let Some(group) = self.group() else { return false };
         let why = match tokio::time::timeout(PATIENCE, group.read_index_by(standings)).await {
             Ok(Ok(_)) => return true,
             Ok(Err(e)) => e.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
-        tracing::warn!(reason = why, "meta does not answer, reads go on with what this node knows of it");
+        tracing::warn!(reason = why, "meta is unavailable, reads continue with this node's last known state");
         *self.asks_from.lock() = self.meta.clock.monotonic() + GIVEN_UP;
         false
     }
@@ -79,7 +78,7 @@ mod tests {
 
         host.shutdown().await;
         assert!(!recent.catch_up(&none).await && !recent.catch_up(&none).await);
-        assert_eq!(asked.get(), before + 1, "the second read in vain did not ask");
+        assert_eq!(asked.get(), before + 1, "the second read skipped meta");
         *recent.asks_from.lock() = Duration::ZERO;
         assert!(!recent.catch_up(&none).await);
         assert_eq!(asked.get(), before + 2);

@@ -1,6 +1,6 @@
 //! The shard map: which shard owns a series.
 //!
-//! *Invariants:* a map never changes; another number of shards is another epoch.
+//! *Invariants:* a map is immutable; changing the number of shards starts a new epoch.
 //!
 //! *Not here:* which nodes hold a shard's replicas.
 
@@ -9,7 +9,6 @@ use crate::model::{Epoch, ShardId};
 /// The shards of one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ShardMap {
-    /// Its version.
     pub epoch: Epoch,
     /// Number of shards; shard ids are below it.
     pub shards: u32,
@@ -17,12 +16,11 @@ pub struct ShardMap {
 
 impl ShardMap {
     /// The shard of a series, by [`series_hash`](crate::model::labels::series_hash): the hash space is cut into equal
-    /// ranges in order, so that a block's range of hashes tells its shard (Lemire's fastrange).
+    /// ranges in order, so that a block's hash range identifies its shard (Lemire's fastrange).
     pub fn shard_of(&self, hash: u64) -> ShardId {
         ShardId(((u128::from(hash) * u128::from(self.shards)) >> 64) as u32)
     }
 
-    /// All shards.
     pub fn ids(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..self.shards).map(ShardId)
     }

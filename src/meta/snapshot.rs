@@ -1,16 +1,17 @@
-//! Bytes of meta's snapshots.
+//! The encoding of meta's snapshots.
 //!
 //! ```text
-//! snapshot   "MTLM" | version | applied | cluster? | what is where | applications | tables | crc32 (4, LE)
-//! v4 where   that of v3 | last noted time | what the clock showed after its last jump?
-//! v3 where   that of v2 | leases | pulses
-//! v2 where   bucket | replication | next node | nodes | epochs, newest last | placements, each with its last change
-//! v1 where   nodes (id, name, zone) | shard map
+//! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
+//! v4 topology   as v3 | last recorded time | time after the last clock jump?
+//! v3 topology   as v2 | leases | lease renewals
+//! v2 topology   bucket | replication | next node | nodes | epochs, newest last | placements, each with its last change
+//! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
-//! *Invariants:* every version is read forever, and 3 is written as long as nodes may know no later one; damaged bytes are refused as a whole.
+//! *Invariants:* every version stays readable. Version 3 is written while some node may not support a later one. A
+//! corrupt snapshot is rejected entirely.
 //!
-//! *Not here:* when snapshots are taken (`raft`), what the fields mean (`state`).
+//! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,11 +28,10 @@ use crate::model::{Epoch, NodeId};
 use crate::raft::GroupId;
 
 const MAGIC: &[u8; 4] = b"MTLM";
-/// The version without a noted time: nodes that know nothing of that read it.
+/// The version without a recorded time, which older nodes can read.
 const TIMELESS: u64 = 3;
 const TIMED: u64 = 4;
 
-/// A state as bytes.
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = Writer(MAGIC.to_vec());
     w.number(if state.time.is_some() { TIMED } else { TIMELESS }).number(state.applied);
@@ -86,7 +86,6 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     w.0
 }
 
-/// A state from its bytes.
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
     let body = bytes.len().checked_sub(4).ok_or(Malformed::CutOff)?;
     let crc = bytes.split_off(body);
@@ -136,7 +135,7 @@ fn decode_cluster(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
         let group = GroupId(r.number()?);
         state.groups.insert(group, r.placement()?);
         state.changed_at.insert(group, r.number()?);
-        // Before there was a command that says that a group has begun, all groups had founders, also meta.
+        // Older snapshots list initial members for every group, including meta.
         let founders = r.replicas()?;
         if !founders.is_empty() && group != META {
             state.founders.insert(group, founders);
@@ -158,7 +157,7 @@ fn decode_leases(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// What the first release knew: nodes without addresses, one epoch, no placements.
+/// Reads the first release's topology: nodes without addresses, one epoch, no placements.
 fn decode_cluster_v1(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
     for _ in 0..r.count()? {
         let node = r.node_v1()?;

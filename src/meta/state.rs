@@ -1,11 +1,18 @@
-//! The replicated state and what commands do to it.
+//! The replicated state and the effects of commands on it.
 //!
-//! *Invariants:* pure: equal commands in equal order give equal states and answers. A table's versions are decided one after
-//! another without a gap, each once per (application, sequence); what is decided never changes. `copied ≤ version`, and
-//! `pending` holds exactly the contents in between.
+//! *Terms:*
+//! - pending: a table version that is committed but not yet confirmed to be in the bucket.
+//! - repeat: a retried commit, whose sequence number is not above its application's last.
 //!
-//! *Not here:* bytes of commands (`command`) and snapshots (`snapshot`), copying (`copier`), machines and placements (the
-//! submodule).
+//! *Flow:* `Commit` adds a pending version to each of its tables; the copier writes it; `Copied` drops its content.
+//!
+//! *Invariants:*
+//! - The same commands in the same order give the same states and replies.
+//! - A table's versions are consecutive and immutable, with at most one per (application, sequence).
+//! - `copied ≤ version`, and `pending` holds exactly the versions in between.
+//!
+//! *Not here:* the encoding of commands (`command`) and snapshots (`snapshot`), copying (`copier`), nodes and
+//! placements (`nodes`).
 
 mod leases;
 mod nodes;
@@ -30,15 +37,14 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{Spelling, TableDir};
 
-/// Longest time from the upload of a file to its commit, milliseconds; the orphan collector waits longer.
+/// Maximum time from a file's upload to its commit; the orphan collector waits longer.
 pub const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
-/// Most bytes of a table's decided contents that may wait for the bucket. Flushes upload before they commit, so this fills
-/// only if the bucket takes data files but no log entries, or another tool wrote into the table's log.
+/// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
+/// bucket accepts data files but no log entries, or another tool wrote into the table's log.
 pub const PENDING_MAX_BYTES: u64 = 64 << 20;
-/// The same for all tables together: a snapshot has to hold it.
+/// Maximum size of the pending versions of all tables, which must fit in a snapshot.
 pub const ALL_PENDING_MAX_BYTES: u64 = 512 << 20;
 
-/// A cluster's name for itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub uuid::Uuid);
 
@@ -48,47 +54,46 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Everything meta replicates; published as it is.
+/// The complete replicated state, which is also published to readers.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct State {
     /// Index of the last log entry applied.
     pub applied: u64,
-    /// The cluster, once it is made.
+    /// `None` until the cluster is bootstrapped.
     pub cluster: Option<ClusterId>,
-    /// The bucket the cluster uses, as a URL; empty if nobody said.
+    /// The URL of the cluster's bucket; empty if no node has announced one.
     pub bucket: String,
-    /// Replicas wanted per shard.
+    /// Desired number of replicas per shard.
     pub replication: u32,
-    /// The machines.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// The id the next machine gets.
+    /// The id for the next node that joins.
     pub next_node: u64,
     /// The shards of the newest epoch.
     pub shard_map: ShardMap,
-    /// The epochs that live, newest last; older ones hold what is not in the bucket yet.
+    /// The live epochs, newest last. Older ones still hold unflushed samples.
     pub epochs: Vec<ShardMap>,
-    /// Where replicas should be: of meta and of every shard of every live epoch. A cluster of the first release has none
-    /// until its node says what it has.
+    /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster of the first release until
+    /// its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
-    /// The replicas that are to make each shard's group, until all of them have: every other one is added by its leader.
+    /// The initial members of each new group, kept until all have started. The leader adds any other replica.
     pub founders: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
-    /// Shards of ended epochs that hold nothing anymore.
+    /// Shards of old epochs that no longer hold samples.
     pub emptied: BTreeSet<GroupId>,
-    /// The entry that last changed each placement.
+    /// The log index of each placement's last change.
     pub changed_at: BTreeMap<GroupId, u64>,
-    /// Work that one node at a time may do, and who does it.
+    /// The current leases, by name.
     pub leases: BTreeMap<String, Lease>,
-    /// The entry that was the last sign of life of each node that holds leases.
+    /// The log index of each lease holder's last renewal.
     pub pulses: BTreeMap<NodeId, u64>,
     /// Every known tenant's table.
     pub tables: BTreeMap<TenantId, Arc<Table>>,
     /// Last sequence committed per application, over all tables.
     pub applications: BTreeMap<String, u64>,
-    /// The time that samples expire by, once it was noted.
+    /// The reference time for retention, once recorded.
     pub time: Option<NotedTime>,
 }
 
-/// A table as meta knows it.
+/// Meta's record of a table.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Table {
     /// The Delta id; empty before the first version.
@@ -97,7 +102,6 @@ pub struct Table {
     pub version: Option<u64>,
     /// The newest version known to be in the bucket.
     pub copied: Option<u64>,
-    /// Version of its columns.
     pub schema_version: u32,
     /// Last commit per application.
     pub transactions: BTreeMap<String, Decided>,
@@ -105,17 +109,17 @@ pub struct Table {
     pub pending: VecDeque<Bytes>,
 }
 
-/// A commit's place in a table.
+/// An application's commit to a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decided {
-    /// Its number within the application.
+    /// The sequence number within the application.
     pub sequence: u64,
-    /// The version that holds it.
+    /// The table version that contains the commit.
     pub version: u64,
 }
 
 impl Table {
-    /// Where the table of `tenant` is; known from its first version on.
+    /// The table's directory, which is fixed by its first version.
     pub fn dir(&self, tenant: &TenantId) -> TableDir {
         TableDir::new(tenant, Spelling::of_table(&self.id))
     }
@@ -144,7 +148,6 @@ impl State {
         contents.fold((0, 0), |(n, bytes), content| (n + 1, bytes + content.len() as u64))
     }
 
-    /// Applies one command.
     pub fn apply(&mut self, command: Command) -> Answer {
         let answer = match command {
             Command::Init(init) => self.init(init),
@@ -230,11 +233,11 @@ impl State {
         Ok(Committed { versions, repeat: false })
     }
 
-    /// Refuses a commit while too much waits for the bucket; one is always taken.
+    /// Rejects a commit that would exceed a backlog limit. An empty backlog accepts a commit of any size.
     fn check_backlog(&self, commit: &Commit) -> Result<(), Refusal> {
         let is_full = |waiting: u64, more: u64, most: u64| waiting > 0 && waiting + more > most;
         let (waiting, more) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
-        // Nodes of the first release count all tables together, and must decide alike as long as there are any.
+        // Nodes of the first release apply the lower limit to all tables together, and all replicas must agree.
         let most = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
         if is_full(waiting, more, most) {
             return Err(Refusal::Backlog(waiting));
@@ -248,7 +251,7 @@ impl State {
         Ok(())
     }
 
-    /// Refuses files of a node that did not know yet that tables may be in directories of another spelling.
+    /// Rejects a commit whose proposer assumed the old directory spelling for a table that uses the new one.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let is_elsewhere = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
@@ -264,7 +267,7 @@ impl State {
         }
     }
 
-    /// Answers a commit whose number was decided before: with versions that hold it.
+    /// Replies to a retried commit with versions that contain it.
     fn repeat(&self, commit: &Commit, last: u64) -> Result<Committed, Refusal> {
         let version = |table: &TableCommit| {
             let decided = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));
@@ -278,14 +281,14 @@ impl State {
         Ok(Committed { versions: commit.tables.iter().map(version).collect::<Result<_, _>>()?, repeat: true })
     }
 
-    /// Makes the next version of one table.
+    /// Creates the next version of one table.
     fn decide(&mut self, commit: &Commit, change: &TableCommit) -> u64 {
         let cluster = self.cluster;
         let table = Arc::make_mut(self.tables.entry(change.tenant.clone()).or_default());
         let is_new = table.version.is_none();
         let mut content = BytesMut::new();
         if is_new {
-            // Nodes of the first release would not find it under the other name.
+            // Nodes of the first release support only the percent spelling.
             let spelling = if commit.schema.rules.is_some() { Spelling::At } else { Spelling::Percent };
             table.id = table_id(cluster, &change.tenant, spelling);
         }
@@ -321,14 +324,14 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Panics if the state contradicts itself; for tests and simulations.
+    /// Panics if the state is inconsistent; for tests and simulations.
     pub fn check_invariants(&self) {
         for (tenant, table) in &self.tables {
             let versions = table.version.map_or(0, |v| v + 1) - table.copied.map_or(0, |v| v + 1);
             assert_eq!(versions, table.pending.len() as u64, "BUG: pending contents of {tenant}");
             for (app, decided) in &table.transactions {
                 assert!(Some(decided.version) <= table.version, "BUG: transaction of {app} after the table's version");
-                assert!(Some(&decided.sequence) <= self.applications.get(app), "BUG: sequence of {app} not noted");
+                assert!(Some(&decided.sequence) <= self.applications.get(app), "BUG: sequence of {app} is missing");
             }
         }
         self.check_cluster();
@@ -336,7 +339,7 @@ impl State {
     }
 }
 
-/// A table's Delta id: a UUID that every replica derives alike.
+/// Derives a table's Delta id, a UUID that is the same on every replica.
 fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, spelling: Spelling) -> String {
     let mut seed = cluster.map(|id| id.0.as_bytes().to_vec()).unwrap_or_default();
     seed.extend_from_slice(tenant.as_str().as_bytes());

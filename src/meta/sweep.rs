@@ -1,10 +1,12 @@
 //! One pass over all tables that removes orphaned files.
 //!
-//! *Invariants:* per table the listing comes first, then the view of meta, then the snapshot of at least that view's
-//! version; see [`gc`]. As long as decided versions are not in the bucket, its log may name what they removed: nothing of
-//! that table goes. Nor does anything of a table that another tool has changed: what it removed is history.
+//! *Invariants:*
+//! - For each table the order is: list the files, read meta's view, load a snapshot of at least that version; see
+//!   [`gc`].
+//! - A table with pending versions is skipped, because the log in the bucket may still name files that they remove.
+//! - A table changed by another tool is skipped, because the files that the tool removed still hold its data.
 //!
-//! *Not here:* the rule (`store::gc`), when to run (the node).
+//! *Not here:* the deletion rule (`store::gc`), scheduling (`node`).
 
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use crate::store::catalog::Tables;
 use crate::store::gc::{self, DecidedFlushes, Swept};
 use crate::store::{Bucket, Error, Metrics};
 
-/// Sweeps the tables of every known tenant; one that fails is reported and does not stop the others.
+/// Sweeps the table of every known tenant. A failure is logged and does not stop the other tables.
 pub async fn sweep(
     bucket: &Bucket,
     tables: &Tables,
@@ -47,7 +49,7 @@ async fn sweep_table(
     now_ms: i64,
     grace: Duration,
 ) -> Result<Swept, Error> {
-    // A table stays where it is.
+    // A table's directory never changes, so it can be read before the listing.
     let Some(dir) = views.current().tables.get(tenant).map(|table| table.dir(tenant)) else {
         return Ok(Swept::default());
     };
@@ -60,7 +62,7 @@ async fn sweep_table(
     if let Some(commit) = snapshot.foreign() {
         return Err(Error::Foreign { tenant: tenant.clone(), bucket: bucket.url().to_owned(), commit: commit.clone() });
     }
-    // The shards of older epochs are gone for good: retired when nothing was left in them, or lost with their cluster.
+    // Shards of older epochs never flush again: they were retired when empty, or lost with their cluster.
     let first_epoch = state.epochs.first().map_or(state.shard_map.epoch, |map| map.epoch);
     let decided = DecidedFlushes { applications: &state.applications, first_epoch };
     gc::sweep(bucket, metrics, candidates, &snapshot, decided).await
@@ -149,7 +151,7 @@ mod tests {
             self.apply(Command::Commit(commit));
         }
 
-        /// Copies what is decided to the bucket.
+        /// Copies the pending versions to the bucket.
         async fn copy(&mut self) {
             let table = self.views.current().tables[&tenant()].clone();
             for (version, content) in table.pending() {
@@ -184,7 +186,7 @@ mod tests {
         let live = file(2, 1, "samples");
         let orphan = file(2, 1, "exemplars"); // of a first attempt that cut the block differently
         let undecided = file(2, 2, "samples"); // its flush will be repeated
-        let dead_epoch = file(1, 9, "samples"); // of the cluster before
+        let dead_epoch = file(1, 9, "samples"); // from the previous cluster
         let foreign = layout::table_file(&dir(), "resolution=raw/notes.txt");
         for file in [&live, &orphan, &undecided, &dead_epoch] {
             s.upload(file).await;
@@ -239,7 +241,7 @@ mod tests {
         s.commit(&app, 1, &[add(ours.clone(), 1)], &[]).await;
         let line = format!(r#"{{"remove":{{"path":"{}","deletionTimestamp":1,"dataChange":true}}}}"#, ours.relative());
         s.bucket.put(&layout::log_entry(&dir(), 1), line.into()).await.unwrap();
-        // A cluster that was made over the table.
+        // A new cluster, bootstrapped from the existing table.
         let restored = RestoredTable {
             tenant: tenant(),
             table_id: "id".into(),

@@ -1,7 +1,7 @@
-//! Brings tables to the newest schema: their columns, and what they tell other Delta tools.
+//! Upgrades tables to the newest schema: their columns, and the rules for other Delta tools.
 //!
-//! *Invariants:* a table changes only once every node of the cluster knows what it becomes: an older node could not apply the
-//! commit, and would leave the rules out of its checkpoints. The bytes come from the node that proposes.
+//! *Invariants:* a table is upgraded only once every node supports the new schema. An older node could not apply the
+//! commit, and would omit the rules from its checkpoints. The proposer supplies the bytes.
 //!
 //! *Not here:* copying (`copier`).
 
@@ -14,13 +14,13 @@ use crate::model::TenantId;
 use crate::store::catalog::TableSchema;
 use crate::store::layout::{Spelling, TableDir, has_spellings};
 
-/// Transaction id of these commits.
+/// Application id of schema commits.
 const APP: &str = "schema";
 
-/// Tables brought up to date by one commit.
+/// Maximum number of tables upgraded by one commit.
 const TABLES: usize = 100;
 
-/// The schema to commit with: `newest`, or that of the first release while there may be nodes of it.
+/// The schema to commit with: `newest`, or the first release's while nodes of that release may exist.
 pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     if state.protocol_level() >= protocol::TABLE_WRITER_FEATURE {
         return newest.clone();
@@ -28,8 +28,8 @@ pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     TableSchema { version: 1, json: newest.json.clone(), rules: None }
 }
 
-/// The commit that brings the next tables to `schema`, if any is behind. Those that wait for the bucket have time: it may be
-/// another tool's version that they wait for.
+/// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with pending
+/// versions, which may be blocked by another tool's commit.
 pub fn next_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Option<Commit> {
     let is_behind = |version: u32| version < schema.version;
     let mut behind = state
@@ -49,10 +49,10 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
     Commit::new(APP.to_owned(), sequence, now_ms, now_ms, schema.clone())
 }
 
-/// Where files of `tenant` go that will be committed with `schema`.
+/// Returns the directory for files of `tenant` that will be committed with `schema`.
 ///
-/// A table whose directory can be spelled in two ways is made before the first file is uploaded: from then on all nodes
-/// agree where it is, whichever of them was first and whatever it knew.
+/// If the directory has two possible spellings, the table is created before the first upload. All nodes then agree on
+/// the directory, whichever node or release got there first.
 pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while has_spellings(tenant) && schema.rules.is_some() {
         let state = meta.views.current();
@@ -61,9 +61,9 @@ pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantI
         }
         let mut commit = empty_commit(&state, schema, meta.clock.now_ms());
         commit.table(tenant.clone(), &[], &[]);
-        // Refused or a repeat if another node was faster: then there is more to see in a moment.
+        // If another node was faster, this is rejected or treated as a retry, and the loop rereads the state.
         let answer = meta.propose(Command::Commit(commit)).await?;
-        tracing::debug!(%tenant, ?answer, "made a table");
+        tracing::debug!(%tenant, ?answer, "proposed table creation");
         meta.barrier().await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
     }
     Ok(TableDir::new(tenant, Spelling::Percent))

@@ -1,4 +1,4 @@
-//! Bytes of commands and answers: there and back, pinned, damaged.
+//! Encoding of commands and replies: round trips, pinned bytes and corrupt input.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -142,7 +142,7 @@ fn answers_come_back() {
     answers.push(Answer::Leased(u64::MAX));
     answers.push(Answer::Joined { node: NodeId(9), meta_replica: ReplicaId(u64::MAX) });
     answers.push(Answer::Committed(Committed { versions: vec![(tenant, 300)], repeat: true }));
-    // Also those that a node of the release before gives.
+    // The golden file holds the replies as the previous release encoded them.
     let kept = golden_list("meta_answers_1.bin", &answers.iter().map(Answer::encode).collect::<Vec<_>>());
     assert_eq!(kept.iter().map(Answer::decode).collect::<Result<Vec<_>, _>>(), Ok(answers));
 }
@@ -178,7 +178,7 @@ fn pinned_init() -> Init {
     }
 }
 
-/// Entries live in logs and snapshots of other releases: these bytes must be read forever.
+/// Other releases have stored these bytes in logs and snapshots, so they must stay readable.
 #[test]
 fn bytes_are_pinned() {
     let tenant = |name| TenantId::new(name).unwrap();
@@ -256,7 +256,7 @@ fn bytes_are_pinned() {
     }
 }
 
-/// What only the first release wrote.
+/// Covers the entry kind that only the first release wrote.
 #[test]
 fn reads_entries_of_the_first_release() {
     let init = "0101100000000000000000000000000000010201016e000c03010174026964050201016109";

@@ -1,4 +1,4 @@
-//! Crashes at each step from the upload to the note that a version was copied, and everything repeated afterwards.
+//! Crashes at every step from the upload to recording the copy, each followed by a full retry.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -30,14 +30,14 @@ fn dir(name: &str) -> TableDir {
     TableDir::new(&tenant(name), Spelling::At)
 }
 
-/// What survives a crash: meta's log and the bucket.
+/// The state that survives a crash: meta's log and the bucket.
 #[derive(Clone, Default)]
 struct Durable {
     log: Arc<Mutex<Vec<Bytes>>>,
     bucket: Arc<InMemory>,
 }
 
-/// One life of a node. Its `n`-th step (an operation on the bucket, or a proposal) is its last.
+/// One run of a node, which crashes after a given number of steps (bucket operations or proposals).
 struct Life {
     durable: Durable,
     machine: Arc<Mutex<Machine>>,
@@ -45,7 +45,7 @@ struct Life {
     bucket: Bucket,
     /// Steps left; the one that takes it to zero fails, as do all after it.
     steps: Arc<AtomicI64>,
-    /// Whether the last step still happens.
+    /// Whether the failing step still takes effect.
     last_happens: bool,
 }
 
@@ -91,7 +91,7 @@ impl Life {
         })
     }
 
-    /// Upload, decide: as a shard's leader does it.
+    /// Uploads and commits, as a shard's leader does.
     async fn flush(&self, sequence: u64) -> Option<Committed> {
         let mut commit =
             Commit::new(APP.into(), sequence, 1000, 999, TableSchema { version: 1, json: "{}".into(), rules: None });
@@ -122,7 +122,7 @@ impl Life {
         }
     }
 
-    /// Upload, decide, copy, note; whether the node lived to see the end.
+    /// Uploads, commits, copies and records the copy. Returns whether the node finished without crashing.
     async fn whole(&self, sequence: u64) -> bool {
         self.flush(sequence).await.is_some() && self.copier().round(&self.views.current()).await
     }
@@ -161,7 +161,7 @@ fn init(durable: &Durable) {
     durable.log.lock().push(Command::Init(init).encode());
 }
 
-/// The table of every tenant, from the bucket alone, holds exactly these flushes and nothing waits.
+/// Checks that every table in the bucket holds exactly these flushes, and that there is no backlog.
 async fn check(durable: &Durable, flushes: &[u64], what: &str) {
     let life = Life::begin(durable, i64::MAX, true);
     let state = life.views.current();
@@ -203,7 +203,7 @@ async fn a_crash_at_any_step_neither_loses_nor_doubles_a_flush() {
 async fn a_crash_in_every_life_still_ends_well() {
     let durable = Durable::default();
     init(&durable);
-    // Each life gets one step further than it needs to repeat what the one before did.
+    // Each run survives one step longer than the previous one.
     let mut done = false;
     for steps in 1..40 {
         done = Life::begin(&durable, steps, steps % 2 == 0).whole(1).await;
@@ -295,7 +295,7 @@ async fn a_table_someone_else_wrote_to_is_left_alone_and_the_others_go_on() {
     let state = life.views.current();
     assert_eq!((state.tables[&tenant("a")].copied, state.tables[&tenant("b")].copied), (None, Some(0)));
     life.bucket.delete(&foreign).await.unwrap();
-    assert!(copier.round(&state).await, "as soon as it is taken back");
+    assert!(copier.round(&state).await, "succeeds once the foreign entry is deleted");
     assert!(!shown(&registry).contains("tenant"));
 }
 

@@ -159,7 +159,7 @@ fn the_noted_time_is_kept_and_older_nodes_read_snapshots_without_one() {
     assert_eq!(*restored.current(), *views.current());
 }
 
-/// A snapshot of the first release: its bytes are read forever.
+/// Snapshots of the first release must stay readable.
 #[test]
 fn reads_snapshots_of_the_first_release() {
     let (mut machine, views) = Machine::new();
@@ -191,7 +191,7 @@ fn reads_snapshots_of_the_first_release() {
     views.current().check_invariants();
 }
 
-/// The node of a cluster of the first release says which replicas it has, and it is a cluster like any other.
+/// A cluster of the first release becomes a normal cluster once its node has registered its replicas.
 #[test]
 fn a_cluster_of_the_first_release_is_taken_over() {
     let (mut machine, views) = Machine::new();
@@ -236,7 +236,7 @@ proptest! {
 }
 
 #[test]
-#[should_panic(expected = "of a later release (kind 99)")]
+#[should_panic(expected = "from a later release (kind 99)")]
 fn an_entry_of_a_later_release_ends_the_process() {
     applied().0.apply(10, &Bytes::from_static(&[1, 99]));
 }

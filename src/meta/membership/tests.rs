@@ -1,4 +1,4 @@
-//! Single steps, and that they end where they should from anywhere.
+//! Tests individual steps, and convergence from any starting membership.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ fn wanted(voters: &[u64], preferred: Option<u64>) -> Placement {
     Placement { replicas: replicas(voters), learners: BTreeMap::new(), preferred: preferred.map(ReplicaId) }
 }
 
-/// The next step where every replica has answered the leader at some time.
+/// The next step, assuming that every replica has responded to the leader before.
 fn next(members: &Members, wanted: &Placement, close: &BTreeSet<ReplicaId>, me: ReplicaId) -> Step {
     super::next(members, wanted, close, &BTreeSet::new(), me, &|_| true)
 }
@@ -52,7 +52,7 @@ fn a_leader_that_is_to_go_hands_over_first() {
     assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), Step::TransferLeader(ReplicaId(2)));
     assert_eq!(next(&present, &to, &set(&[3, 4]), ReplicaId(2)), Step::ChangeVoters(set(&[2, 3, 4])));
     let alone = next(&members(&[1], &[4]), &wanted(&[4], Some(4)), &set(&[4]), ReplicaId(1));
-    assert_eq!(alone, Step::ChangeVoters(set(&[4])), "nobody else votes yet");
+    assert_eq!(alone, Step::ChangeVoters(set(&[4])), "there is no other voter yet");
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn ends_a_joint_change_left_behind() {
     let to = wanted(&[1, 2, 4], None);
     assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), Step::ChangeVoters(set(&[1, 2, 4])));
     assert_eq!(next(&present, &to, &set(&[2, 3]), ReplicaId(1)), Step::ChangeVoters(set(&[1, 2, 3])));
-    assert_eq!(next(&present, &to, &set(&[3]), ReplicaId(1)), Step::Nothing, "it was elected and knows only one yet");
+    assert_eq!(next(&present, &to, &set(&[3]), ReplicaId(1)), Step::Nothing, "only one follower has caught up");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_replica_that_is_wanted_back_before_it_has_left_stays() {
     assert_eq!(step(&members(&[1, 2, 3], &[4])), Step::RemoveLearners(set(&[4])));
     assert_eq!(step(&members(&[1, 2, 4], &[])), Step::AddLearner(fresh, NodeId(3)), "it has left");
     let behind = Members { learners: replicas(&[3]), ..members(&[1, 2, 4], &[]) };
-    assert_eq!(step(&behind), Step::AddLearner(fresh, NodeId(3)), "one that follows may never have begun");
+    assert_eq!(step(&behind), Step::AddLearner(fresh, NodeId(3)), "a learner may never have started");
     let both = Members { learners: BTreeMap::from([(ReplicaId(3), NodeId(3)), (fresh, NodeId(3))]), ..behind };
     assert_eq!(step(&both), Step::RemoveLearners(set(&[3])));
     to.preferred = Some(fresh);
@@ -111,7 +111,7 @@ fn a_voter_that_never_began_gives_way_to_the_one_its_node_has() {
     let both = Members { learners: BTreeMap::from([(fresh, NodeId(3))]), ..present };
     assert_eq!(step(&both, &[2], &[3, 33]), Step::Nothing, "one of them will answer");
     assert_eq!(step(&both, &[2, 33], &[3]), Step::ChangeVoters(set(&[1, 2, 33])));
-    assert_eq!(step(&both, &[2], &[33]), Step::RemoveLearners(set(&[33])), "it was only away");
+    assert_eq!(step(&both, &[2], &[33]), Step::RemoveLearners(set(&[33])), "the old voter came back");
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn never_wants_a_group_of_nobody() {
     assert_eq!(next(&members(&[1], &[]), &wanted(&[], None), &set(&[1]), ReplicaId(1)), Step::Nothing);
 }
 
-/// A group in a world of nine replicas.
+/// A model of a group with up to nine replicas.
 struct Group {
     members: Members,
     close: BTreeSet<ReplicaId>,
@@ -130,7 +130,7 @@ impl Group {
     fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
         match step {
             Step::Nothing => {
-                // Time passes: whoever lags and is in the group catches up, one at a time.
+                // Time passes: lagging members catch up, one at a time.
                 let all = self.members.voters.keys().chain(self.members.learners.keys());
                 let behind = all.copied().find(|replica| !self.close.contains(replica));
                 self.close.extend(behind);
@@ -184,7 +184,7 @@ proptest! {
     ) {
         let (old, new) = if joint { sides } else { (sides.0.clone(), sides.0) };
         let voters: BTreeSet<u64> = old.iter().chain(&new).copied().collect();
-        // Who follows the leader: as few as keep a majority of both sides.
+        // Only a minimal majority of both voter sets has caught up.
         let mut close = BTreeSet::new();
         for side in [&old, &new] {
             let of_side = |close: &BTreeSet<ReplicaId>| side.iter().filter(|r| close.contains(&ReplicaId(**r))).count();

@@ -1,8 +1,8 @@
-//! How many copies of each shard there will be, and which changes of a cluster leave fewer.
+//! Predicts whether a cluster change would leave shards with fewer copies.
 //!
-//! *Invariants:* pure. What a change leaves is computed by the rules that place replicas, so the two cannot differ.
+//! *Invariants:* the prediction is pure and uses the placement rules themselves, so the two cannot disagree.
 //!
-//! *Not here:* whether somebody means it (`api::http::cluster`).
+//! *Not here:* asking the operator for confirmation (`api::http::cluster`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,21 +14,20 @@ use crate::meta::state::State;
 use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
 
-/// Copies of every shard that a cluster of enough nodes has: `replication`, or one less where that is even.
+/// Copies per shard given enough nodes: `replication`, rounded down to an odd number.
 pub fn wanted(replication: u32) -> usize {
     odd(replication.max(1) as usize)
 }
 
-/// Shards of which fewer copies are left.
+/// Shards that would lose copies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortage {
-    /// Which.
     pub shards: BTreeSet<(Epoch, ShardId)>,
-    /// Most copies that one of them has now.
+    /// The highest copy count among these shards before the change.
     pub now: usize,
-    /// Fewest copies that one of them is left with.
+    /// The lowest copy count among these shards after the change.
     pub left: usize,
-    /// Nodes that are missing to have all copies that are wanted.
+    /// Additional nodes needed for full replication.
     pub missing_nodes: usize,
 }
 
@@ -44,7 +43,7 @@ impl fmt::Display for Shortage {
     }
 }
 
-/// Shards for people: `shards 0-3, 7 of epoch 2`.
+/// Formats a set of shards, as in `shards 0-3, 7 of epoch 2`.
 pub struct Shards<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
 
 impl fmt::Display for Shards<'_> {
@@ -71,8 +70,8 @@ impl fmt::Display for Shards<'_> {
     }
 }
 
-/// The shards that `changes` leave with fewer copies than they have, than they would get without them, and than are wanted;
-/// `None` if there are none. A change that would be refused changes nothing. `live` says which nodes are there.
+/// Finds the shards whose copy count after `changes` is below all of: the current count, the count without the changes,
+/// and the desired count. Changes that meta would reject have no effect. `live` reports node liveness.
 pub fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> bool) -> Option<Shortage> {
     let mut after = state.clone();
     for change in changes {
@@ -96,9 +95,9 @@ pub fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> boo
     (!found.shards.is_empty()).then_some(found)
 }
 
-/// The copies of each shard once its replicas are where they should be.
+/// The copy count of each shard once placement has converged.
 fn copies(state: &State, live: &dyn Fn(NodeId) -> bool) -> BTreeMap<GroupId, usize> {
-    // Only counted: no replica is made.
+    // Replicas are only counted, so their ids do not matter.
     let mut fresh = || ReplicaId(0);
     let plan = Plan::new(state, live, &mut fresh);
     let shards = state.groups.iter().filter(|(group, _)| group.shard().is_some());
@@ -134,7 +133,7 @@ mod tests {
         world.dead.insert(NodeId(2));
         assert_eq!(shortage_of(&world, &[remove(2)]).as_deref(), Some(expected), "its copies may come back");
         assert_eq!(shortage_of(&world, &[drain(9)]), None, "there is no such node");
-        // Once that is accepted, it is not asked for again.
+        // An accepted shortage is not reported again.
         world.dead.clear();
         world.apply(drain(3));
         assert_eq!(shortage_of(&world, &[drain(3)]), None);
@@ -150,7 +149,7 @@ mod tests {
         let both = shortage_of(&world, &[drain(4), drain(3)]).unwrap();
         assert!(both.ends_with("would be left with 1 copy instead of 3, because 1 node is missing"), "{both}");
         world.dead.insert(NodeId(4));
-        assert!(shortage_of(&world, &[drain(3)]).is_some(), "nobody takes over what it has");
+        assert!(shortage_of(&world, &[drain(3)]).is_some(), "no node can take over its replicas");
         assert_eq!(shortage_of(&World::of(2, 1), &[drain(2)]), None, "two nodes have one copy of each shard anyway");
         assert_eq!(shortage_of(&World::of(1, 1), &[drain(1)]), None, "its copies stay until another node takes them");
     }

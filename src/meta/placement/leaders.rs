@@ -1,8 +1,8 @@
-//! Who should lead: spread evenly over the nodes that take replicas.
+//! Spreads preferred leaders evenly over the usable nodes.
 //!
-//! *Invariants:* only a voter is preferred; a leader that is well placed stays.
+//! *Invariants:* only a voter can be preferred; a well-placed leader stays.
 //!
-//! *Not here:* handing over (`membership`).
+//! *Not here:* leadership transfer (`membership`).
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::model::NodeId;
 use crate::raft::{GroupId, ReplicaId};
 
 impl Plan<'_> {
-    /// Prefers a leader in every group that lacks one on a usable node, then evens out; changes at most `most` groups, those
-    /// changed before included.
+    /// Gives every group a preferred leader on a usable node, then balances them. Changes at most `max_changes` groups,
+    /// including those already changed.
     pub(super) fn even_leaders(&mut self, most: usize) {
         let mut leads = self.leads();
         let groups: Vec<GroupId> = self.groups();
@@ -25,7 +25,7 @@ impl Plan<'_> {
                 *leads.entry(node).or_default() += 1;
             }
         }
-        // Every round makes the sum of the squares smaller, so it ends.
+        // Terminates because every move reduces the sum of the squared leader counts.
         while let Some((group, replica, from, to)) = self.relief_of_leaders(&leads) {
             if !self.prefer(group, replica, most) {
                 return;
@@ -38,12 +38,12 @@ impl Plan<'_> {
     /// The groups whose leader can be chosen.
     fn groups(&self) -> Vec<GroupId> {
         let unchanged = self.state.groups.keys().filter(|group| !self.changes.contains_key(group));
-        // Those that change anyway come first: they cost nothing.
+        // Groups that already change come first, since they do not count against the limit again.
         let all = self.changes.keys().chain(unchanged).copied();
         all.filter(|group| self.has_majority(&self.placement(*group).voting_nodes())).collect()
     }
 
-    /// The usable node that is preferred in a group.
+    /// The node of a group's preferred leader, if it is usable.
     fn leading(&self, group: GroupId) -> Option<NodeId> {
         let placement = self.placement(group);
         let node = placement.replicas.get(&placement.preferred?)?;
@@ -58,7 +58,7 @@ impl Plan<'_> {
         leads
     }
 
-    /// The replica of a group whose node leads least.
+    /// The group's replica on the usable node that leads the fewest groups.
     fn least(&self, group: GroupId, leads: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
         let able = self.placement(group).replicas.iter().filter(|(_, node)| self.usable.contains_key(node));
         let able = able.map(|(replica, node)| (*replica, *node));
@@ -80,7 +80,7 @@ impl Plan<'_> {
         moves.max_by_key(|(_, _, from, to)| of(*from) - of(*to))
     }
 
-    /// Prefers a replica, unless that would change one group too many.
+    /// Sets the preferred leader; returns `false` if that would exceed `max_changes`.
     fn prefer(&mut self, group: GroupId, replica: ReplicaId, most: usize) -> bool {
         if !self.changes.contains_key(&group) && self.changes.len() >= most {
             return false;

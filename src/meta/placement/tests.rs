@@ -1,4 +1,4 @@
-//! Any life of a cluster ends well placed, and no step on the way loses a group.
+//! Any sequence of cluster events converges to a good placement, without losing a group on the way.
 
 use proptest::prelude::*;
 
@@ -33,13 +33,13 @@ impl World {
         world
     }
 
-    /// All replicas of all groups begin.
+    /// Marks all groups as bootstrapped.
     fn begin(&mut self) {
         let groups = self.state.groups.keys().copied().collect();
         assert_eq!(self.apply(Command::Begun(groups)), Answer::Done);
     }
 
-    /// As many nodes, of zones in turn, at rest.
+    /// Builds a converged cluster of `nodes` nodes, assigned to `zones` zones round-robin.
     pub(super) fn of(nodes: usize, zones: usize) -> Self {
         let mut world = Self::new(3);
         // The first node has the zone "".
@@ -88,7 +88,7 @@ impl World {
         live * 2 > placement.replicas.len()
     }
 
-    /// Plans once and does it; gives how many groups changed and how many replicas were made.
+    /// Applies one plan; returns the numbers of changed groups and created replicas.
     fn step(&mut self) -> (usize, usize) {
         let (changes, mut made) = (self.plan(), 0);
         assert!(changes.len() <= MOVES);
@@ -98,7 +98,7 @@ impl World {
             assert!(self.lives(before), "changed a group that cannot change");
             assert_eq!(after.replicas.len() % 2, 1, "an even number of voters");
             for node in after.voting_nodes().difference(&before.voting_nodes()) {
-                assert!(self.usable().contains(node), "a new replica on a node that takes none");
+                assert!(self.usable().contains(node), "a new replica on an unusable node");
                 made += 1;
             }
             let kept = before.replicas.iter().filter(|(_, node)| after.voting_nodes().contains(node));
@@ -112,7 +112,7 @@ impl World {
         (changed, made)
     }
 
-    /// Plans until nothing changes; gives the replicas made.
+    /// Plans until nothing changes; returns the number of created replicas.
     pub(super) fn rest(&mut self) -> usize {
         let mut made = 0;
         for _ in 0..100 {
@@ -121,7 +121,7 @@ impl World {
                 (_, more) => made += more,
             }
         }
-        panic!("does not come to rest: {:?}", self.plan());
+        panic!("does not converge: {:?}", self.plan());
     }
 
     fn load(&self, node: NodeId) -> usize {
@@ -138,7 +138,7 @@ impl World {
         &self.state.nodes[&node].zone
     }
 
-    /// How many of `n` replicas each zone should have at best, in order of size.
+    /// The ideal distribution of `n` replicas over the zones, sorted ascending.
     fn best_spread(&self, n: usize) -> Vec<usize> {
         let mut zones: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for node in self.usable() {
@@ -163,7 +163,7 @@ impl World {
         spread
     }
 
-    /// Panics if a group at rest is not as it should be.
+    /// Panics if a group is badly placed after convergence.
     fn check_rest(&self, replication: usize) {
         let usable: BTreeSet<NodeId> = self.usable().into_iter().collect();
         if usable.is_empty() {
@@ -185,7 +185,7 @@ impl World {
             assert_eq!(nodes.iter().find(draining), None, "group {group} stays on a draining node");
         }
         let meta = &self.state.groups[&META];
-        assert_eq!(meta.replicas.len() + meta.learners.len(), self.state.nodes.len(), "every node watches");
+        assert_eq!(meta.replicas.len() + meta.learners.len(), self.state.nodes.len(), "every node has a replica");
     }
 }
 
@@ -290,7 +290,7 @@ fn a_new_epoch_is_spread_like_the_old_one() {
     assert_eq!(world.apply(drained), Answer::Done);
     while world.step().0 > 0 {}
     let left = world.state.groups.iter().filter(|(_, placement)| placement.voting_nodes().contains(&NodeId(6)));
-    assert!(left.into_iter().all(|(group, _)| world.state.founders.contains_key(group)), "only who has not begun");
+    assert!(left.into_iter().all(|(group, _)| world.state.founders.contains_key(group)), "only new groups stay");
     assert!(world.load(NodeId(6)) > 0);
     assert_eq!(world.apply(Command::SetNodeStatus(NodeId(6), NodeStatus::Active)), Answer::Done);
     world.begin();
@@ -373,7 +373,7 @@ proptest! {
         }
         world.rest();
         world.check_rest(replication as usize);
-        // Everything comes back: then nothing holds a group.
+        // Once all nodes are back, every group can move again.
         world.dead.clear();
         world.rest();
         world.check_rest(replication as usize);

@@ -1,18 +1,17 @@
-//! Leases: work that one node at a time may do.
+//! Leases, which give one node at a time the right to do a job.
 //!
-//! A node keeps its leases as long as others hear of it. What time has passed is judged by whoever wants a lease, on its own
-//! clock; it names the last pulse it knows, so a holder that was heard of meanwhile keeps what it has.
+//! A node keeps its leases as long as it renews them. A contender judges expiry on its own clock and names the last
+//! renewal it saw, so a holder that has renewed since keeps its leases.
 
 use super::State;
 use crate::meta::answer::{Answer, Refusal};
 use crate::model::NodeId;
 
-/// Who may do a piece of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// The node.
+    /// The holder of the lease.
     pub node: NodeId,
-    /// Grows with every lease that is given: what carries an older number comes from somebody who lost it.
+    /// A fencing token that increases with every grant; an older token identifies a former holder.
     pub fence: u64,
 }
 
@@ -26,7 +25,7 @@ impl State {
             if silent_since.is_none() || self.pulses.get(&holder).copied() != silent_since {
                 return Err(Refusal::Held(holder));
             }
-            // It is silent for all it holds.
+            // Renewals are per node, so all of the holder's leases have expired.
             self.end_leases_of(holder);
         }
         let fence = self.applied;
@@ -60,11 +59,11 @@ impl State {
         self.pulses.remove(&node);
     }
 
-    /// Panics if leases and pulses contradict each other.
+    /// Panics if leases and renewals are inconsistent.
     pub(super) fn check_leases(&self) {
         let holders: std::collections::BTreeSet<&NodeId> = self.leases.values().map(|lease| &lease.node).collect();
-        assert_eq!(holders, self.pulses.keys().collect(), "BUG: holders of leases and their pulses");
-        assert!(holders.iter().all(|node| self.nodes.contains_key(node)), "BUG: a lease of a node that is none");
+        assert_eq!(holders, self.pulses.keys().collect(), "BUG: lease holders and renewals differ");
+        assert!(holders.iter().all(|node| self.nodes.contains_key(node)), "BUG: lease held by an unknown node");
     }
 }
 
@@ -99,10 +98,10 @@ mod tests {
         let state = &mut two_nodes();
         assert_eq!(take(state, A, None), Answer::Leased(1));
         assert_eq!(take(state, B, None), Answer::Refused(Refusal::Held(A)));
-        // Asked again after a restart: what the process before it still does is fenced off.
+        // Reacquiring after a restart fences off the previous process.
         assert_eq!(take(state, A, None), Answer::Leased(3));
         assert_eq!(apply(state, Command::Release { name: "work".into(), fence: 1 }), Answer::Done);
-        assert_eq!(take(state, B, None), Answer::Refused(Refusal::Held(A)), "an older one was meant");
+        assert_eq!(take(state, B, None), Answer::Refused(Refusal::Held(A)), "the released token was stale");
         apply(state, Command::Release { name: "work".into(), fence: 3 });
         assert_eq!(take(state, B, None), Answer::Leased(7));
     }
@@ -113,11 +112,11 @@ mod tests {
         take(state, A, None);
         apply(state, Command::Lease { name: "other".into(), node: A, silent_since: None });
         apply(state, Command::Pulse(A));
-        assert_eq!(take(state, B, Some(2)), Answer::Refused(Refusal::Held(A)), "it was heard of since");
+        assert_eq!(take(state, B, Some(2)), Answer::Refused(Refusal::Held(A)), "the holder has renewed since");
         assert_eq!(take(state, B, Some(3)), Answer::Leased(5));
         assert_eq!(state.leases.len(), 1, "it loses all it had");
         apply(state, Command::Pulse(A));
-        assert!(!state.pulses.contains_key(&A), "it has nothing to be heard for");
+        assert!(!state.pulses.contains_key(&A), "it has no leases to renew");
         assert_eq!(take(state, NodeId(9), None), Answer::Refused(Refusal::UnknownNode(NodeId(9))));
     }
 }

@@ -1,10 +1,12 @@
-//! Machines, placements and epochs: what commands do to them.
+//! The effects of commands on nodes, placements and epochs.
 //!
-//! *Invariants:* every placement belongs to meta, to alerting or to a shard of a live epoch, and names only nodes of the cluster. No
-//! command leaves a group without a replica. Nobody else takes the place of a founder that may not have begun yet: too few
-//! might be left to begin the group, or one that never does would be waited for.
+//! *Invariants:*
+//! - Every placement belongs to meta, alerting or a shard of a live epoch, and names only nodes of the cluster.
+//! - No command leaves a group without a replica.
+//! - Initial members are not replaced until all have started. Otherwise too few might remain to bootstrap the group, or
+//!   it might wait for a member that never starts.
 //!
-//! *Not here:* where replicas should go (`placement`).
+//! *Not here:* computing placements (`placement`).
 
 use std::collections::BTreeSet;
 
@@ -17,29 +19,29 @@ use crate::meta::shard_map::ShardMap;
 use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, GroupKind};
 
-/// Most shards an epoch may have.
+/// Maximum number of shards per epoch.
 pub const SHARDS_MAX: u32 = 4096;
 
 impl State {
-    /// The node of this id or name.
+    /// Looks up a node by name, then by id.
     pub fn find_node(&self, id_or_name: &str) -> Option<&Node> {
         let named = self.nodes.values().find(|node| node.name == id_or_name);
         named.or_else(|| self.nodes.get(&NodeId(id_or_name.parse().ok()?)))
     }
 
-    /// Whether a node is of the cluster, and no other one stands in its place.
+    /// Whether a node belongs to the cluster and has not been replaced.
     pub fn has(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| !node.is_lost())
     }
 
-    /// The protocol level that every node of the cluster has, see [`protocol`]: 0 while one announces none. Nodes whose disk is
-    /// lost do not count, they never come back.
+    /// The lowest [`protocol`] level of any node; 0 if a node announces none. Nodes that lost their disk are ignored,
+    /// because they never return.
     pub fn protocol_level(&self) -> u32 {
         let nodes = self.nodes.values().filter(|node| !node.is_lost());
         nodes.map(|node| protocol::level_of(&node.version)).min().unwrap_or(0)
     }
 
-    /// Whether the cluster has a group now.
+    /// Whether the group currently exists.
     pub fn has_group(&self, group: GroupId) -> bool {
         match group.kind() {
             GroupKind::Meta => group == META,
@@ -50,7 +52,7 @@ impl State {
         }
     }
 
-    /// The first node and the replicas it has.
+    /// Registers the first node and its replicas.
     pub(super) fn first_node(&mut self, init: &Init) -> Result<(), Refusal> {
         check_shards(init.shards as usize)?;
         let map = ShardMap { epoch: init.epoch, shards: init.shards };
@@ -82,13 +84,15 @@ impl State {
             return Err(Refusal::OtherCluster(mine.to_string()));
         }
         if !join.bucket.is_empty() && !self.bucket.is_empty() && join.bucket != self.bucket {
-            let text =
-                format!("node {:?} was told bucket {}, the cluster uses {}", join.name, join.bucket, self.bucket);
+            let text = format!(
+                "node {:?} is configured with bucket {}, the cluster uses {}",
+                join.name, join.bucket, self.bucket
+            );
             return Err(Refusal::Conflict(text));
         }
         let same_name = self.nodes.values().find(|node| node.name == join.name && node.id != join.node);
         let id = match same_name {
-            // The answer to a first attempt was lost.
+            // A retry: the reply to the first attempt was lost.
             Some(node) if join.node.0 == 0 && node.meta_replica.is_some() && node.meta_replica == join.meta_replica => {
                 node.id
             }
@@ -111,8 +115,8 @@ impl State {
         self.update_node(id, join)
     }
 
-    /// Another node, without an id, stands where this one stood: its disk is lost. It leaves its name and address to the
-    /// new one and keeps its place in groups until other nodes take it, as any node does that is silent.
+    /// Marks a node's disk as lost, because a node without an id has joined with its name and address. The replacement
+    /// takes over both. Like any unreachable node, the old one stays in its groups until its replicas are moved.
     fn lose_node(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.name = Node::lost_name(&node.name, id);
@@ -122,13 +126,13 @@ impl State {
     }
 
     fn add_node(&mut self, join: Join) -> Result<Answer, Refusal> {
-        let missing = |what| Err(Refusal::Invalid(format!("a node joins without {what}")));
+        let missing = |what| Err(Refusal::Invalid(format!("join request lacks {what}")));
         let Some(replica) = join.meta_replica else { return missing("a replica of meta") };
         if join.name.is_empty() || join.grpc.is_empty() {
             return missing("a name and an address");
         }
         if self.nodes.values().any(|node| node.meta_replica == Some(replica)) {
-            return Err(Refusal::Invalid(format!("replica {replica} of meta was given before")));
+            return Err(Refusal::Invalid(format!("replica {replica} of meta is already in use")));
         }
         let id = NodeId(self.next_node);
         self.next_node = id.0.checked_add(1).ok_or_else(|| Refusal::Invalid("no node id is left".into()))?;
@@ -139,7 +143,7 @@ impl State {
         let status = NodeStatus::Active;
         let node = Node { id, name, zone, grpc, http, status, version, meta_replica: Some(replica) };
         self.nodes.insert(id, node);
-        // Watching begins at once: a node that does not see meta can do nothing.
+        // Add the node as a learner immediately: it can do nothing without meta's state.
         if let Some(mut meta) = self.groups.get(&META).cloned() {
             meta.learners.insert(replica, id);
             self.set_placement(META, meta);
@@ -168,7 +172,7 @@ impl State {
 
     pub(super) fn remove_node(&mut self, id: NodeId, force: bool) -> Result<Answer, Refusal> {
         if !self.nodes.contains_key(&id) {
-            // Ids are given once: it was removed before.
+            // Ids are never reused, so a missing id below `next_node` was already removed.
             return if id.0 != 0 && id.0 < self.next_node { Ok(Answer::Done) } else { Err(Refusal::UnknownNode(id)) };
         }
         let holds = |placement: &&Placement| placement.replicas.values().any(|on| *on == id);
@@ -178,8 +182,7 @@ impl State {
             return Err(Refusal::Conflict(format!("node {id} still holds replicas of {held} groups: drain it first")));
         }
         if only > 0 {
-            let text =
-                format!("node {id} holds the only replica of {only} groups: removing it would lose what they hold");
+            let text = format!("node {id} holds the only replica of {only} groups: removing it would lose their data");
             return Err(Refusal::Conflict(text));
         }
         let changed: Vec<(GroupId, Placement)> = (self.groups.iter())
@@ -202,7 +205,7 @@ impl State {
             }
             let now = self.groups.get(group).map(|now| &now.replicas);
             if self.founders.contains_key(group) && now != Some(&placement.replicas) {
-                return Err(Refusal::Conflict(format!("{} has not begun yet", group.name())));
+                return Err(Refusal::Conflict(format!("{} is still bootstrapping", group.name())));
             }
             self.check_placement(*group, placement)?;
         }
@@ -231,7 +234,7 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Makes the group of rules and alerts, unless there is one.
+    /// Creates the alerting group unless it exists.
     pub(super) fn found_alerting(&mut self, placement: Placement) -> Result<Answer, Refusal> {
         if !self.groups.contains_key(&GroupId::ALERTING) {
             self.check_placement(GroupId::ALERTING, &placement)?;
@@ -240,20 +243,20 @@ impl State {
         Ok(Answer::Done)
     }
 
-    /// Notes a shard that is over; an epoch of which all are is forgotten.
+    /// Marks a shard as empty, and retires its epoch once all shards are.
     pub(super) fn shard_emptied(&mut self, group: GroupId) -> Result<Answer, Refusal> {
         if group == GroupId::ALERTING {
-            // Its last copies are lost, and it is given up: it is founded anew.
+            // The group lost its last copies and is abandoned; it will be bootstrapped again.
             self.groups.remove(&group);
             self.changed_at.remove(&group);
             self.founders.remove(&group);
             return Ok(Answer::Done);
         }
         let Some((epoch, _)) = shard_of_group(group) else {
-            return Err(Refusal::Invalid(format!("group {group} is no shard")));
+            return Err(Refusal::Invalid(format!("group {group} is not a shard")));
         };
         if epoch >= self.shard_map.epoch {
-            return Err(Refusal::Conflict(format!("epoch {epoch} is the newest, it takes writes")));
+            return Err(Refusal::Conflict(format!("epoch {epoch} is the newest and still accepts writes")));
         }
         if !self.has_group(group) {
             return Ok(Answer::Done); // a repeat
@@ -284,7 +287,7 @@ impl State {
             match self.nodes.get(node) {
                 None => return Err(Refusal::UnknownNode(*node)),
                 Some(known) if group == META && known.meta_replica != Some(*replica) => {
-                    return invalid(format!("has replica {replica} on node {node}, which was given another one"));
+                    return invalid(format!("has replica {replica} on node {node}, which has another meta replica"));
                 }
                 Some(_) => {}
             }
@@ -300,12 +303,12 @@ impl State {
         self.groups.insert(group, placement);
     }
 
-    /// Panics if machines, epochs and placements contradict each other.
+    /// Panics if nodes, epochs and placements are inconsistent.
     pub(super) fn check_cluster(&self) {
         let placed: BTreeSet<&GroupId> = self.groups.keys().collect();
         assert_eq!(placed, self.changed_at.keys().collect(), "BUG: placements and their changes");
-        assert!(self.emptied.iter().all(|group| placed.contains(group)), "BUG: an emptied group that is none");
-        assert!(self.founders.keys().all(|group| placed.contains(group)), "BUG: founders of a group that is none");
+        assert!(self.emptied.iter().all(|group| placed.contains(group)), "BUG: unknown emptied group");
+        assert!(self.founders.keys().all(|group| placed.contains(group)), "BUG: bootstrap of an unknown group");
         assert_eq!(self.epochs.last().copied().unwrap_or_default(), self.shard_map, "BUG: newest epoch");
         assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: next node id");
         let names: BTreeSet<&str> = self.nodes.values().map(|node| node.name.as_str()).collect();

@@ -1,4 +1,4 @@
-//! What commands do: versions without gaps, repeats, refusals.
+//! Table commits: consecutive versions, retries and rejections.
 
 use proptest::prelude::*;
 
@@ -118,7 +118,7 @@ fn refuses_commits_above_the_backlog_limit_until_copies_are_noted() {
     let mut state = started();
     let mut big = commit("s", 1, &["a"]);
     big.tables[0].lines = vec![b'\n'; PENDING_MAX_BYTES as usize].into();
-    assert_eq!(versions(state.apply(Command::Commit(big))), (vec![0], false), "one is always taken");
+    assert_eq!(versions(state.apply(Command::Commit(big))), (vec![0], false), "the first always fits");
     assert!(matches!(state.apply(Command::Commit(commit("s", 2, &["b"]))), Answer::Refused(Refusal::Backlog(_))));
     assert_eq!(versions(state.apply(Command::Commit(commit("s", 1, &["a"])))), (vec![0], true));
     assert_eq!(state.apply(Command::Copied(vec![(tenant("a"), 0)])), Answer::Done);
@@ -135,7 +135,7 @@ fn a_table_that_waits_for_the_bucket_holds_up_no_other() {
         Command::Commit(commit)
     };
     let full = PENDING_MAX_BYTES;
-    assert_eq!(versions(state.apply(with_rules(1, &["a"], full))), (vec![0], false), "one is always taken");
+    assert_eq!(versions(state.apply(with_rules(1, &["a"], full))), (vec![0], false), "the first always fits");
     assert_eq!(versions(state.apply(with_rules(2, &["b"], full))), (vec![0], false));
     match state.apply(with_rules(3, &["a", "c"], 1)) {
         Answer::Refused(refusal @ Refusal::TableBacklog { .. }) => {
@@ -144,7 +144,7 @@ fn a_table_that_waits_for_the_bucket_holds_up_no_other() {
         other => panic!("{other:?}"),
     }
     assert_eq!(versions(state.apply(with_rules(3, &["c"], 1))), (vec![0], false));
-    // As nodes of the first release count, which decide alike.
+    // A commit without rules is limited as on nodes of the first release.
     assert!(matches!(state.apply(Command::Commit(commit("s", 4, &["d"]))), Answer::Refused(Refusal::Backlog(_))));
     for (sequence, name) in (4..).zip(["d", "e", "f", "g", "h"]) {
         assert_eq!(versions(state.apply(with_rules(sequence, &[name], full))), (vec![0], false));
@@ -183,7 +183,7 @@ fn a_table_stays_in_the_directory_where_it_was_made() {
     assert_eq!(versions(state.apply(with_rules("b", &["old*", "new*", "new"]))), (vec![1, 0, 0], false));
     let dir = |name| state.tables[&tenant(name)].dir(&tenant(name)).to_string();
     assert_eq!([dir("old*"), dir("new*"), dir("new")], ["tables/old%2A", "tables/new@", "tables/new"]);
-    // A node that knew of no rules yet has uploaded to new%2A.
+    // A node that does not use table rules yet has uploaded to new%2A.
     let answer = state.apply(Command::Commit(commit("c", 1, &["old*", "new*"])));
     assert!(matches!(&answer, Answer::Refused(Refusal::Conflict(why)) if why.contains("new*")), "{answer:?}");
     assert_eq!(versions(state.apply(Command::Commit(commit("c", 1, &["old*", "new"])))), (vec![2, 1], false));

@@ -1,4 +1,4 @@
-//! Joining, leaving, placing, resharding: what is taken and what is refused.
+//! Accepted and rejected commands for joining, leaving, placing and resharding.
 
 use super::*;
 use crate::meta::command::Command;
@@ -38,7 +38,7 @@ impl World {
     /// Applies a command that must be refused and change nothing.
     fn refused(&mut self, command: Command) -> Refusal {
         let before = self.0.clone();
-        let Answer::Refused(refusal) = self.apply(command) else { panic!("taken") };
+        let Answer::Refused(refusal) = self.apply(command) else { panic!("accepted") };
         self.0.applied = before.applied;
         assert_eq!(self.0, before);
         refusal
@@ -81,7 +81,7 @@ fn the_first_node_has_one_replica_of_everything() {
 fn a_new_node_gets_an_id_and_watches_meta_at_once() {
     let mut world = World::new();
     assert_eq!(world.join("two", 2), joined(2, 2));
-    assert_eq!(world.join("two", 2), joined(2, 2), "the answer was lost");
+    assert_eq!(world.join("two", 2), joined(2, 2), "the reply was lost");
     assert_eq!(world.0.groups[&META].learners, [(ReplicaId(2), NodeId(2))].into());
     assert_eq!(world.join("three", 3), joined(3, 3));
     assert_eq!(world.0.find_node("three").map(|node| node.id), Some(NodeId(3)));
@@ -121,7 +121,7 @@ fn the_protocol_level_is_the_lowest_that_a_node_announces() {
         world.0.protocol_level()
     };
     assert_eq!(State::default().protocol_level(), 0);
-    assert_eq!(world.0.protocol_level(), 0, "the node says nothing");
+    assert_eq!(world.0.protocol_level(), 0, "the node announces no level");
     assert_eq!(announce(&mut world, 1, "0.3.0+level.2"), 2);
     world.join("two", 2);
     assert_eq!(world.0.protocol_level(), 0, "a node of an earlier release has joined");
@@ -142,16 +142,16 @@ fn a_node_that_lost_its_disk_is_another_node_under_its_old_name() {
     let placement = on(&[(1, 1), (2, 2)]);
     world.0.groups.insert(META, placement.clone());
     assert_eq!(world.join("two", 3), joined(3, 3));
-    assert_eq!(world.join("two", 3), joined(3, 3), "the answer was lost");
+    assert_eq!(world.join("two", 3), joined(3, 3), "the reply was lost");
     let (old, new) = (&world.0.nodes[&NodeId(2)], &world.0.nodes[&NodeId(3)]);
     assert_eq!((old.name.as_str(), old.grpc.as_str(), old.status), ("two-lost-2", "", NodeStatus::Active));
     assert_eq!((new.name.as_str(), new.grpc.as_str()), ("two", "two:1"));
-    assert_eq!(world.0.groups[&META].replicas, placement.replicas, "what it held is given to others when it is missed");
+    assert_eq!(world.0.groups[&META].replicas, placement.replicas, "its replicas are only moved later");
     let back = Join { node: NodeId(2), ..join("two", 2) };
     assert!(matches!(world.refused(Command::Join(back)), Refusal::Conflict(_)), "the old disk came back");
     assert!(
         matches!(world.refused(Command::Join(join("two", 2))), Refusal::Invalid(_)),
-        "its replica was given before"
+        "its replica is already in use"
     );
 }
 
@@ -166,7 +166,7 @@ fn refuses_to_join_who_does_not_belong_here() {
     let other = Join { cluster: Some(ClusterId(uuid::Uuid::from_u128(8))), ..join("three", 3) };
     assert_eq!(world.refused(Command::Join(other)), Refusal::OtherCluster(CLUSTER.to_string()));
     let refusal = world.refused(Command::Join(Join { bucket: "s3://other".into(), ..join("three", 3) }));
-    assert!(refusal.to_string().contains("told bucket s3://other, the cluster uses file:///b"), "{refusal}");
+    assert!(refusal.to_string().contains("configured with bucket s3://other, the cluster uses file:///b"), "{refusal}");
     let unknown = Join { node: NodeId(9), ..join("three", 3) };
     assert_eq!(world.refused(Command::Join(unknown)), Refusal::UnknownNode(NodeId(9)));
     for bad in [join("", 3), join("three", 2), Join { meta_replica: None, ..join("three", 3) }] {
@@ -237,7 +237,7 @@ fn refuses_placements_that_contradict_themselves() {
         (shard(0), learner, "has learners"),
         (shard(0), preferred, "prefers a replica"),
         (shard(0), on(&[(10, 1), (12, 9)]), "node 9 is not part"),
-        (META, on(&[(1, 1), (12, 2)]), "which was given another one"),
+        (META, on(&[(1, 1), (12, 2)]), "which has another meta replica"),
     ] {
         let changes = vec![(shard(1), on(&[(20, 2)])), (group, placement)];
         let refusal = world.refused(Command::Place { changes, based_on: 99 });
