@@ -1,10 +1,15 @@
-//! The stream of questions that is open to a node, and the answers that come back.
+//! Multiplexes requests to one node over a single bidirectional stream.
 //!
-//! *Invariants:* every question is answered once: by the node, or with why there is no answer. When the stream ends,
-//! everybody who waits is told at once, and the exchange is over: the next question goes to a new one. At most [`QUEUED`]
-//! questions wait to be sent; those that are ready together leave in one write.
+//! *Terms:* `Question` and `Answer` are the protobuf request and response; their `number` is the request id.
 //!
-//! *Not here:* which nodes there are (`peers`), answering (`api::grpc`).
+//! *Flow:* a caller registers an id and queues its request; a background task routes each response to its caller by id.
+//!
+//! *Invariants:*
+//! - Every request completes once, with a response or an error.
+//! - When the stream ends, all pending requests fail immediately, and the next request opens a new exchange.
+//! - At most [`MAX_QUEUED`] requests wait to be sent. Requests that are ready together share one write.
+//!
+//! *Not here:* node addresses (`peers`), the server side (`api::grpc`).
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -22,10 +27,10 @@ use tonic::Status;
 use super::{Client, long};
 use crate::proto::v1::{Answer, Question, answer, question};
 
-/// Questions that wait to be sent; whoever asks more waits itself.
+/// Capacity of the send queue; further callers wait.
 const QUEUED: usize = 1024;
 
-/// An answer that says something, or why there is none.
+/// A successful response, or the reason for the failure.
 type Told = Result<Answer, Status>;
 
 /// A stream to one node.
@@ -35,30 +40,30 @@ pub(super) struct Exchange {
     waiting: Arc<Waiting>,
 }
 
-/// The questions on their way to the node, as they are asked.
+/// The stream of outgoing requests.
 pub(super) struct Questions(mpsc::Receiver<Question>);
 
-/// What is ready in `inner`, and what other tasks that are about to run make ready: they go first. So messages of many
-/// groups leave in one write, and nothing waits for a clock.
+/// Yields once to other runnable tasks before passing on a burst of items. Messages of many groups thus share one
+/// write, without a timer.
 pub struct Together<S: Stream> {
     inner: S,
-    /// What was ready first.
+    /// The first item of a burst, held while yielding.
     first: Option<S::Item>,
     flows: bool,
 }
 
-/// Who waits for answers, by the number of the question; or how the stream ended.
+/// The waiting callers by request id, or the status with which the stream ended.
 struct Waiting(Mutex<Result<HashMap<u64, oneshot::Sender<Told>>, Status>>);
 
-/// Takes a question back whose asker went away.
+/// Unregisters a request when its caller is cancelled.
 struct Asked<'a> {
     waiting: &'a Waiting,
     number: u64,
 }
 
 impl Exchange {
-    /// Begins with what `open` makes of the stream of questions: the stream of answers. Questions may be asked meanwhile.
-    /// `over` is told when it is.
+    /// Starts an exchange. `open` turns the request stream into the response stream; requests can be queued meanwhile.
+    /// `closed` is notified when the stream ends.
     pub(super) fn begin<F, A>(open: impl FnOnce(Together<Questions>) -> F, over: Arc<Notify>) -> Arc<Self>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
@@ -78,12 +83,12 @@ impl Exchange {
         Arc::new(Self { questions, numbers: AtomicU64::new(0), waiting })
     }
 
-    /// Whether nothing can be asked any more.
+    /// Whether the stream has ended.
     pub(super) fn is_over(&self) -> bool {
         self.waiting.0.lock().is_err()
     }
 
-    /// Asks, and waits for the answer; who waits no longer than `patience` drops this.
+    /// Sends a request and awaits the response. `timeout` is only passed to the peer; the caller must enforce it.
     pub(super) async fn ask(&self, what: question::What, patience: Duration) -> Told {
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         let (tell, told) = oneshot::channel();
@@ -93,13 +98,13 @@ impl Exchange {
         };
         let _asked = Asked { waiting: &self.waiting, number };
         let (patience_ms, what) = (patience_ms(patience), long::pack(what));
-        // A stream that is over tells us so below.
+        // If the stream has ended, the receiver below reports the error.
         let _ = self.questions.send(Question { number, patience_ms, what: Some(what) }).await;
         told.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
     }
 }
 
-/// Asks with a stream of its own: a simulated network decides for each question whether it arrives.
+/// Sends a request on its own stream, so that a simulated network can drop requests individually.
 pub(super) async fn ask_alone(mut client: Client, what: question::What, patience: Duration) -> Told {
     let question = Question { number: 0, patience_ms: patience_ms(patience), what: Some(what) };
     let answers = client.exchange(futures::stream::iter([question])).await?.into_inner().next().await;
@@ -110,12 +115,12 @@ fn patience_ms(patience: Duration) -> u32 {
     u32::try_from(patience.as_millis()).unwrap_or(u32::MAX)
 }
 
-/// What an answer says.
+/// Converts rejections and unknown response kinds into errors.
 fn told(answer: Answer) -> Told {
     match answer.what {
         Some(answer::What::Refusal(why)) => Err(Status::unavailable(why)),
         Some(_) => Ok(answer),
-        None => Err(Status::unavailable("an answer of a kind unknown here: is the node of a later release?")),
+        None => Err(Status::unavailable("unknown response type: does the node run a later release?")),
     }
 }
 
@@ -128,7 +133,6 @@ impl Stream for Questions {
 }
 
 impl<S: Stream> Together<S> {
-    /// Gathers what `inner` gives.
     pub fn new(inner: S) -> Self {
         Self { inner, first: None, flows: false }
     }
@@ -156,7 +160,7 @@ impl<S: Stream<Item: Unpin> + Unpin> Stream for Together<S> {
 }
 
 impl Waiting {
-    /// Hands out answers until the stream ends; how it did.
+    /// Dispatches responses until the stream ends, and returns its final status.
     async fn listen(&self, mut answers: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
         while let Some(answer) = answers.next().await {
             match answer {
@@ -170,7 +174,7 @@ impl Waiting {
     fn tell(&self, answer: Answer) {
         let waits = self.0.lock().as_mut().ok().and_then(|waiting| waiting.remove(&answer.number));
         let Some(waits) = waits else { return };
-        // Whoever went away meanwhile does not need it.
+        // The caller may have been cancelled.
         let _ = waits.send(told(answer));
     }
 
@@ -202,7 +206,7 @@ mod tests {
 
     type Line = (Together<Questions>, mpsc::UnboundedSender<Result<Answer, Status>>);
 
-    /// An exchange and the other side of it.
+    /// Creates an exchange and its server end.
     async fn exchange() -> (Arc<Exchange>, Line) {
         let (tell, told) = oneshot::channel();
         let open = move |questions| async move {

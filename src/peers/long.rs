@@ -1,8 +1,8 @@
-//! Long questions are compressed on their way: entries of the log for followers, rows for leaders.
+//! Compresses large requests: log entries for followers and sections for leaders.
 //!
-//! *Invariants:* what was packed is unpacked byte for byte. No room is made for a length that no message may have.
+//! *Invariants:* compression is lossless. A length above the message size limit is rejected before allocating.
 //!
-//! *Not here:* rows with their labels, whose sender compresses them once for every try (`ingest::rows`).
+//! *Not here:* rows with labels, which the sender compresses once for all attempts (`ingest::rows`).
 
 use bytes::Bytes;
 use snap::raw::{Decoder, Encoder, decompress_len};
@@ -10,14 +10,14 @@ use snap::raw::{Decoder, Encoder, decompress_len};
 use super::MESSAGE_BYTES;
 use crate::proto::v1::question::What;
 
-/// Bytes that leave in one packet anyway.
+/// Payloads up to this size fit in one packet and are not compressed.
 const SHORT: usize = 1024;
 
-/// A question, its long part compressed if that makes it shorter by an eighth.
+/// Compresses a request's payload if that saves more than an eighth.
 pub(super) fn pack(mut what: What) -> What {
     if let Some((part, uncompressed)) = long_part(&mut what)
         && part.len() > SHORT
-        // What the compressor does not take goes as it is.
+        // If compression fails, the payload is sent uncompressed.
         && let Ok(packed) = Encoder::new().compress_vec(part)
         && packed.len() < part.len() / 8 * 7
     {
@@ -27,14 +27,14 @@ pub(super) fn pack(mut what: What) -> What {
     what
 }
 
-/// The question that was packed, or what is wrong with its bytes.
+/// Decompresses a request's payload, if it is compressed.
 pub fn unpack(mut what: What) -> Result<What, String> {
     if let Some((part, uncompressed)) = long_part(&mut what)
         && *uncompressed > 0
     {
         let length = decompress_len(part).map_err(|e| e.to_string())?;
         if length as u64 != *uncompressed || length > MESSAGE_BYTES {
-            return Err(format!("{length} bytes that should be {uncompressed}, and at most {MESSAGE_BYTES}"));
+            return Err(format!("decompressed size is {length}, should be {uncompressed} and at most {MESSAGE_BYTES}"));
         }
         *part = Decoder::new().decompress_vec(part).map_err(|e| e.to_string())?.into();
         *uncompressed = 0;
@@ -42,7 +42,7 @@ pub fn unpack(mut what: What) -> Result<What, String> {
     Ok(what)
 }
 
-/// What may be long and is not compressed yet, and where to say how long it was.
+/// Returns a request's compressible payload and the field for its uncompressed length.
 fn long_part(what: &mut What) -> Option<(&mut Bytes, &mut u64)> {
     match what {
         What::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
@@ -64,7 +64,7 @@ mod tests {
         What::Raft(RaftMessage { group: 3, to: 9, body: body.into(), uncompressed_bytes: 0 })
     }
 
-    /// Samples as the log holds them: small whole numbers.
+    /// Small integer sample values, encoded as in the log.
     fn values() -> Vec<u8> {
         (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
     }
@@ -108,7 +108,7 @@ mod tests {
         assert!(wrong(good.body.clone(), 7).unwrap_err().contains("should be 7"));
         assert!(wrong(good.body.slice(..99), good.uncompressed_bytes).is_err());
         assert!(wrong(Bytes::new(), 5).is_err());
-        // Says that it is 4 GiB less a byte.
+        // The header claims a length of 4 GiB minus one byte.
         let huge = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0]);
         assert!(wrong(huge, u64::from(u32::MAX)).unwrap_err().contains("at most"));
     }

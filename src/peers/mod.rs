@@ -1,10 +1,18 @@
-//! The other nodes of the cluster: where they are, and a connection to each.
+//! The other nodes of the cluster: their addresses, and a connection to each.
 //!
-//! *Invariants:* one connection per node and address, opened when it is first used and shared by everything. Every request
-//! says which cluster and which node it is meant for, so that a node that was made anew at an old address refuses it. What
-//! is asked all the time goes through one stream on that connection.
+//! *Terms:*
+//! - exchange: the long-lived stream that multiplexes frequent requests to one node.
+//! - probe: a liveness request, which also returns the peer's clock.
 //!
-//! *Not here:* what is said (`raft`, `ingest`, `query`, `node`), answering (`api::grpc`).
+//! *Flow:*
+//! 1. [`Peers::identify`] and [`Peers::set_address`] supply this node's identity and the addresses.
+//! 2. The first request to a node opens the connection and, if needed, the exchange.
+//! 3. The recipient validates the request's metadata with [`Peers::check`].
+//!
+//! *Invariants:* there is one shared connection per node and address. Every request names its cluster and recipient, so
+//! a new node at an old address rejects it. Frequent requests share one stream on that connection.
+//!
+//! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
 mod exchange;
 mod long;
@@ -50,44 +58,37 @@ pub const TO: &str = "metrolith-to";
 
 /// How long opening a connection may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection on which nothing comes back for this long (asked, then waited) is closed: a machine that is gone does not
-/// say so.
+/// HTTP/2 keep-alive interval and timeout. They detect dead machines, which do not close their connections.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
-/// What may be under way on a connection, all its streams together. Each has its own, smaller bound: one that nobody reads, a
-/// snapshot for a slow disk say, must not hold up the heartbeats beside it.
+/// Flow-control window of a connection. Each stream has a smaller window, so that a stalled stream, such as a snapshot
+/// to a slow disk, cannot block heartbeats.
 const WINDOW_BYTES: u32 = 256 << 20;
-/// Largest message: an entry of the log at its largest, and what goes with it.
+/// Maximum message size: the largest log entry plus overhead.
 pub const MESSAGE_BYTES: usize = 80 << 20;
 
-/// Speaks to one node.
+/// A gRPC client for one node.
 pub type Client = PeerClient<InterceptedService<Way, Stamp>>;
 
-/// Why a node could not be spoken to.
+/// The failure of a request to another node.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerError {
-    /// Nobody said where it is.
+    /// The node's address is not known.
     #[error("node {0} has no address here yet")]
     Unknown(NodeId),
-    /// Its address is none.
+    /// The address is invalid.
     #[error("address {address:?}: {reason}")]
-    Address {
-        /// What was given.
-        address: String,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// It does not answer, or refuses.
+    Address { address: String, reason: String },
+    /// The node is unreachable or rejected the request.
     #[error("{node}: {}", reason(.status))]
     Failed {
-        /// Its id or address.
+        /// The node's id or address.
         node: String,
-        /// What came back.
         status: Box<Status>,
     },
 }
 
 impl PeerError {
-    /// What went wrong, for messages that name the node themselves.
+    /// The error text without the node, for messages that already name it.
     pub fn reason(&self) -> String {
         match self {
             Self::Unknown(_) => "has no address here yet".to_owned(),
@@ -97,9 +98,9 @@ impl PeerError {
     }
 }
 
-/// What a node said, or why it said nothing.
+/// The peer's error message, or the cause of the transport failure.
 fn reason(status: &Status) -> String {
-    // Only what this side made has a source; the last one says what the others wrap.
+    // Only locally generated errors have a source; the root cause is the informative part.
     match status.source() {
         Some(cause) => format!("does not answer: {}", root_cause(cause)),
         None if status.message().is_empty() => format!("does not answer: {}", status.code().description()),
@@ -116,16 +117,14 @@ impl HasKind for PeerError {
     }
 }
 
-/// Who this node is.
+/// The cluster id and node id of this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Identity {
-    /// The cluster's id.
     pub cluster: String,
-    /// This node.
     pub node: NodeId,
 }
 
-/// The other nodes; clones share what they know.
+/// Addresses of and connections to the other nodes; clones share them.
 #[derive(Clone, Default)]
 pub struct Peers(Arc<RwLock<Known>>);
 
@@ -136,10 +135,10 @@ struct Known {
     addresses: HashMap<NodeId, String>,
     clients: HashMap<NodeId, Client>,
     exchanges: HashMap<NodeId, Arc<Exchange>>,
-    /// Told when an exchange is over.
+    /// Notified when an exchange ends.
     lost: Arc<Notify>,
     pulses: Pulses,
-    /// Reaches all nodes, where there are no connections.
+    /// Replaces real connections in simulations.
     simulated: Option<Carry>,
 }
 
@@ -149,12 +148,12 @@ impl Peers {
         Self(Arc::new(RwLock::new(Known { simulated: Some(carry), ..Known::default() })))
     }
 
-    /// Other nodes that are spoken to over TLS, or in plain text without it.
+    /// Connects to other nodes over TLS, or in plain text if `tls` is `None`.
     pub fn over(tls: Option<Tls>) -> Self {
         Self(Arc::new(RwLock::new(Known { tls, ..Known::default() })))
     }
 
-    /// Says who this node is; what is sent from now on carries it.
+    /// Sets the identity that all subsequent requests carry.
     pub fn identify(&self, me: Identity) {
         let mut known = self.0.write();
         known.clients.clear();
@@ -162,12 +161,12 @@ impl Peers {
         known.me = Some(me);
     }
 
-    /// Who this node is, once that is known.
+    /// This node's identity, once it is set.
     pub fn me(&self) -> Option<Identity> {
         self.0.read().me.clone()
     }
 
-    /// Says where a node is now, `None` if nowhere; connections to one that moved are opened anew.
+    /// Sets or removes a node's address. If the address changed, the next request reconnects.
     pub fn set_address(&self, node: NodeId, address: Option<String>) {
         let mut known = self.0.write();
         if known.addresses.get(&node) == address.as_ref() {
@@ -181,12 +180,11 @@ impl Peers {
         };
     }
 
-    /// Where a node is.
     pub fn address(&self, node: NodeId) -> Option<String> {
         self.0.read().addresses.get(&node).cloned()
     }
 
-    /// Speaks to a node.
+    /// Returns the client for a node, which connects lazily.
     pub fn client(&self, node: NodeId) -> Result<Client, PeerError> {
         if let Some(client) = self.0.read().clients.get(&node) {
             return Ok(client.clone());
@@ -204,7 +202,7 @@ impl Peers {
         Ok(client)
     }
 
-    /// Has a replica on a node answer a message; who waits no longer than `patience` drops this.
+    /// Sends a Raft message to a replica on `node`. The caller must enforce `timeout` by dropping the future.
     pub async fn raft(&self, node: NodeId, message: RaftMessage, patience: Duration) -> Result<RaftMessage, PeerError> {
         match self.ask(node, question::What::Raft(message), patience).await?.what {
             Some(answer::What::Raft(reply)) => Ok(reply),
@@ -212,7 +210,7 @@ impl Peers {
         }
     }
 
-    /// Has a node append rows to a shard it leads; who waits no longer than `patience` drops this.
+    /// Appends rows to a shard that `node` leads. The caller must enforce `timeout` by dropping the future.
     pub async fn append(
         &self,
         node: NodeId,
@@ -225,7 +223,7 @@ impl Peers {
         }
     }
 
-    /// Has a node say whom its replicas of `groups` hold to.
+    /// Fetches the encoded status of a node's replicas of `groups`.
     pub async fn standings(&self, node: NodeId, groups: Vec<u64>, patience: Duration) -> Result<Bytes, PeerError> {
         match self.ask(node, question::What::Standings(StandingsRequest { groups }), patience).await?.what {
             Some(answer::What::Standings(said)) => Ok(said),
@@ -233,7 +231,7 @@ impl Peers {
         }
     }
 
-    /// Asks a node for room for new series.
+    /// Requests series quota from a node.
     pub async fn room(&self, node: NodeId, request: RoomRequest, patience: Duration) -> Result<RoomReply, PeerError> {
         match self.ask(node, question::What::Room(request), patience).await?.what {
             Some(answer::What::Room(reply)) => Ok(reply),
@@ -241,7 +239,7 @@ impl Peers {
         }
     }
 
-    /// Has a node say how long it keeps samples of a tenant, milliseconds; `None`: for ever.
+    /// Fetches a node's retention for a tenant, in milliseconds; `None` means unlimited.
     pub async fn retention_of(
         &self,
         node: NodeId,
@@ -255,7 +253,7 @@ impl Peers {
         }
     }
 
-    /// Has a node say how much tenants send to it whose rate is limited.
+    /// Fetches a node's ingestion rates of rate-limited tenants.
     pub async fn rates_of(&self, node: NodeId, patience: Duration) -> Result<Vec<TenantRate>, PeerError> {
         match self.ask(node, question::What::Rates(RatesRequest {}), patience).await?.what {
             Some(answer::What::Rates(RatesReply { rates })) => Ok(rates),
@@ -263,7 +261,7 @@ impl Peers {
         }
     }
 
-    /// Has a node write to the bucket what the shards hold that it leads; the groups of these.
+    /// Flushes the shards that `node` leads to the bucket, and returns their group ids.
     pub async fn flush(&self, node: NodeId, patience: Duration) -> Result<Vec<u64>, PeerError> {
         match self.ask(node, question::What::Flush(FlushRequest {}), patience).await?.what {
             Some(answer::What::Flush(FlushReply { groups })) => Ok(groups),
@@ -271,13 +269,13 @@ impl Peers {
         }
     }
 
-    /// Has a node say what its clock shows, milliseconds since the Unix epoch; 0 if it does not know the question.
+    /// Fetches a node's clock, in milliseconds since the Unix epoch; 0 if the node does not report it.
     pub async fn clock_of(&self, node: NodeId, patience: Duration) -> Result<i64, PeerError> {
         let asked = question::What::Standings(StandingsRequest::default());
         Ok(self.ask(node, asked, patience).await?.wall_ms)
     }
 
-    /// The last signs of life of the other nodes.
+    /// The last successful probe of each other node.
     pub fn pulses(&self) -> Pulses {
         self.0.read().pulses.clone()
     }
@@ -289,13 +287,13 @@ impl Peers {
         self.exchange(node)?.ask(what, patience).await.map_err(failed(node))
     }
 
-    /// Whether a node gives a sign of life in time, and is neither starting nor stopping.
+    /// Whether a node responds to a probe in time, and is neither starting nor stopping.
     pub async fn answers(&self, node: NodeId, patience: Duration) -> bool {
         let asked = tokio::time::timeout(patience, self.standings(node, Vec::new(), patience));
         matches!(asked.await, Ok(Ok(_)))
     }
 
-    /// Resolves when the stream to a node has ended; may be late, never misses the last time.
+    /// Resolves when the stream to any node has ended. Notifications may be late, but the last one is never lost.
     pub async fn contact_lost(&self) {
         let lost = Arc::clone(&self.0.read().lost);
         lost.notified().await;
@@ -306,14 +304,14 @@ impl Peers {
         self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_over())
     }
 
-    /// The stream that is open to a node, or a new one.
+    /// Returns the open exchange with a node, or starts one.
     fn exchange(&self, node: NodeId) -> Result<Arc<Exchange>, PeerError> {
         if let Some(open) = self.0.read().exchanges.get(&node).filter(|exchange| !exchange.is_over()) {
             return Ok(Arc::clone(open));
         }
         let mut client = self.client(node)?;
         let mut known = self.0.write();
-        // Somebody else may have been quicker.
+        // Another task may have opened one meanwhile.
         if let Some(open) = known.exchanges.get(&node).filter(|exchange| !exchange.is_over()) {
             return Ok(Arc::clone(open));
         }
@@ -323,19 +321,19 @@ impl Peers {
         Ok(exchange)
     }
 
-    /// Speaks to whoever is at an address, to be let in.
+    /// Returns a client for an address whose node id is unknown, for joining.
     pub fn at(&self, address: &str) -> Result<Client, PeerError> {
         let known = self.0.read();
         connect(address, Stamp::of(known.me.as_ref(), None), known.tls.as_ref())
     }
 
-    /// Whether a request is meant for this node; the answer to it if not.
+    /// Checks that a request is addressed to this cluster and node.
     pub fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let Some(me) = self.me() else { return Err(Status::unavailable("this node is still starting")) };
         let said = |key| metadata.get(key).and_then(|v: &MetadataValue<Ascii>| v.to_str().ok());
         if said(CLUSTER) != Some(&me.cluster) {
             let of = said(CLUSTER).unwrap_or("none");
-            return Err(Status::failed_precondition(format!("this node is of cluster {}, not of {of}", me.cluster)));
+            return Err(Status::failed_precondition(format!("this node is in cluster {}, not {of}", me.cluster)));
         }
         match said(TO) {
             Some(to) if to == me.node.0.to_string() => Ok(()),
@@ -347,16 +345,16 @@ impl Peers {
     }
 }
 
-/// A failure of `node`.
+/// For `map_err`: attributes a gRPC status to `node`.
 pub fn failed(node: NodeId) -> impl FnOnce(Status) -> PeerError {
     move |status| PeerError::Failed { node: format!("node {node}"), status: Box::new(status) }
 }
 
 fn something_else(node: NodeId) -> PeerError {
-    failed(node)(Status::internal("it answered something else"))
+    failed(node)(Status::internal("unexpected response type"))
 }
 
-/// The server that other nodes talk to.
+/// A builder for the node-to-node gRPC server.
 pub fn server() -> Server {
     Server::builder()
         .initial_connection_window_size(WINDOW_BYTES)
@@ -364,7 +362,7 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(KEEP_ALIVE.1))
 }
 
-/// Whether anybody listens at an address.
+/// Checks that an address accepts TCP connections.
 pub async fn listens(address: &str, patience: Duration) -> io::Result<()> {
     tokio::time::timeout(patience, TcpStream::connect(address)).await??;
     Ok(())
@@ -391,7 +389,7 @@ fn client_over(way: Way, stamp: Stamp) -> Client {
     client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
 }
 
-/// Writes on every request who sends it and whom it is for.
+/// Adds the cluster, sender and recipient to the metadata of every request.
 #[derive(Clone, Default)]
 pub struct Stamp(Vec<(&'static str, MetadataValue<Ascii>)>);
 

@@ -1,9 +1,13 @@
-//! Mutual TLS between nodes: each shows its certificate and checks that of the other.
+//! Mutual TLS between nodes.
 //!
-//! *Invariants:* every connection is checked in full, with the files that are in use when it is made; those that are open stay.
-//! Files that do not work as a whole are not taken up: the ones before stay in use.
+//! *Terms:* the *keys* are the client and server configurations built from the certificate, key and CA files.
 //!
-//! *Not here:* what the files must hold (`keys`), whom a request is meant for (`peers`).
+//! *Flow:* [`Tls::open`] loads the files; [`Tls::watch`] polls them and swaps in new keys when they change.
+//!
+//! *Invariants:* every new connection is fully verified with the current files; open connections survive a reload. An
+//! invalid or inconsistent set of files is ignored, and the previous set stays in use.
+//!
+//! *Not here:* validating the files (`keys`), checking a request's recipient (`peers`).
 
 mod keys;
 
@@ -34,21 +38,20 @@ use crate::env::Clock;
 pub use keys::TlsError;
 use keys::{Files, Keys, carries, said};
 
-/// How often the files are looked at.
+/// How often the files are checked for changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// How long it may take until both sides know each other.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most of those who come that are looked at together; more wait. Who says nothing keeps his place for as long as a handshake may
-/// take, so there are enough for nodes to get one all the same.
+/// Maximum number of concurrent incoming handshakes; further connections wait. An idle client occupies one until the
+/// timeout, so the limit is high enough to leave capacity for real nodes.
 const HANDSHAKES: usize = 4096;
 
-/// What this node shows to others and asks of them; clones share it.
+/// This node's TLS credentials and verification settings; clones share them.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
 
 struct Shared {
     settings: GrpcTls,
-    /// What every node's certificate must carry.
+    /// The name for which every node's certificate must be valid.
     name: Option<ServerName<'static>>,
     clock: Arc<dyn Clock>,
     keys: ArcSwap<Keys>,
@@ -56,7 +59,7 @@ struct Shared {
     expiry: Gauge,
 }
 
-/// Connections that did not come about since that was last said.
+/// The handshakes that failed since the last warning.
 #[derive(Default)]
 struct Failures {
     count: u64,
@@ -64,7 +67,7 @@ struct Failures {
 }
 
 impl Tls {
-    /// Reads the files; `None` if there are none in the settings.
+    /// Loads the files; `None` if TLS is not configured.
     pub async fn open(
         settings: &GrpcTls,
         clock: Arc<dyn Clock>,
@@ -84,20 +87,20 @@ impl Tls {
         let keys = Keys::new(Files::read(settings).await?, name.as_ref(), &clock)?;
         let expiry = Gauge::default();
         expiry.set(keys.expires);
-        let help = "When the certificate that this node shows to others expires";
+        let help = "Expiry time of the certificate that this node presents to other nodes";
         registry.register("grpc_certificate_expiry_timestamp_seconds", help, expiry.clone());
         let (settings, keys, failures) = (settings.clone(), ArcSwap::from_pointee(keys), Mutex::default());
         Ok(Some(Self(Arc::new(Shared { settings, name, clock, keys, failures, expiry }))))
     }
 
-    /// Takes up new files and says what fails; does not end.
+    /// Periodically reloads the files and logs failures. Never returns.
     pub async fn watch(self) {
         let mut before = None;
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
             let wrong = self.look_again().await.err();
             if let Some(e) = wrong.as_ref().filter(|_| wrong != before) {
-                tracing::warn!(error = %e, "new certificates cannot be used, those before stay in use");
+                tracing::warn!(error = %e, "new certificates cannot be used, keeping the previous ones");
             }
             before = wrong;
             let Failures { count, last } = std::mem::take(&mut *self.0.failures.lock());
@@ -107,7 +110,7 @@ impl Tls {
         }
     }
 
-    /// Reads the files again. If they changed and work, connections from now on are made with them.
+    /// Rereads the files. If they have changed and are valid, new connections use them.
     pub async fn look_again(&self) -> Result<(), TlsError> {
         let this = &*self.0;
         let files = Files::read(&this.settings).await?;
@@ -121,7 +124,7 @@ impl Tls {
         Ok(())
     }
 
-    /// A connection to a node, made when it is needed.
+    /// Creates a channel that connects lazily over TLS.
     pub fn channel(&self, endpoint: Endpoint) -> Channel {
         let tls = self.clone();
         let dial = tower::service_fn(move |to: Uri| {
@@ -135,7 +138,7 @@ impl Tls {
         let (address, host) = (to.authority().map_or("", |a| a.as_str()), to.host().unwrap_or_default());
         let name = match &self.0.name {
             Some(name) => name.clone(),
-            // An IPv6 address stands in brackets.
+            // IPv6 addresses are enclosed in brackets.
             None => ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?,
         };
         let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
@@ -144,7 +147,7 @@ impl Tls {
         shaken.map_err(io::Error::from).flatten().map_err(|e| self.failed(&format!("to {address}"), &e))
     }
 
-    /// Those of `incoming` who are nodes.
+    /// Performs the handshake on each incoming connection and yields the authenticated ones.
     pub fn incoming(self, incoming: TcpIncoming) -> impl Stream<Item = io::Result<Secured>> {
         let shaken = incoming.map(move |come| {
             let tls = self.clone();
@@ -172,7 +175,7 @@ impl Tls {
         shaken.map_err(|e| self.failed(&format!("from {from}"), &e)).ok()
     }
 
-    /// Notes a connection that did not come about; the error with its reason in plain words.
+    /// Records a failed handshake and returns an error with a readable reason.
     fn failed(&self, which: &str, e: &io::Error) -> io::Error {
         let tls = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
         let reason = tls.map_or_else(|| e.to_string(), said);
@@ -183,7 +186,7 @@ impl Tls {
     }
 }
 
-/// A connection from another node.
+/// An authenticated connection from another node.
 pub struct Secured(server::TlsStream<TcpStream>);
 
 impl Connected for Secured {

@@ -1,4 +1,4 @@
-//! What carries a request to another node: a connection, or the network of a simulation.
+//! The transport to another node: a gRPC channel or a simulated network.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,15 +13,13 @@ use crate::model::NodeId;
 
 type Answered = Result<http::Response<Body>, StdError>;
 
-/// Has a node's server answer a request.
+/// Delivers a request to a node's server in a simulation.
 pub type Carry = Arc<dyn Fn(NodeId, http::Request<Body>) -> BoxFuture<'static, Answered> + Send + Sync>;
 
-/// The way to one node.
+/// The transport to one node.
 #[derive(Clone)]
 pub enum Way {
-    /// Over the machine's network.
     Connection(Channel),
-    /// Over a simulated one.
     Simulated(NodeId, Carry),
 }
 

@@ -1,6 +1,7 @@
-//! The certificate, the key and the authorities of a node, from their files.
+//! Loads a node's certificate, private key and CAs from their files.
 //!
-//! *Invariants:* they exist only as a whole that works: the key is that of the certificate, and this node would let itself in.
+//! *Invariants:* only a consistent set is loaded: the key matches the certificate, and the certificate passes this
+//! node's own verification.
 //!
 //! *Not here:* when files are read, connections (`peers::tls`).
 
@@ -23,13 +24,13 @@ use crate::config::GrpcTls;
 use crate::env::Clock;
 use crate::error::{HasKind, Kind};
 
-/// What HTTP/2 is called where a connection says what it is for; clients other than ours insist on it.
+/// The ALPN id of HTTP/2, which third-party clients require.
 const HTTP_2: &[u8] = b"h2";
 
-/// Said of a file whose text cannot be taken apart, as one that is still being written.
-const NOT_WHOLE: &str = "is not a whole PEM file";
+/// The error text for a file that cannot be parsed, for example because it is still being written.
+const NOT_WHOLE: &str = "is not a complete PEM file";
 
-/// Why TLS cannot be set up.
+/// An invalid TLS setting or file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("setting grpc_tls.{setting}, {value}: {reason}")]
 pub struct TlsError {
@@ -44,7 +45,7 @@ impl HasKind for TlsError {
     }
 }
 
-/// A file as it was when it was read.
+/// The content of a PEM file at the time it was read.
 #[derive(PartialEq)]
 struct File {
     setting: &'static str,
@@ -73,7 +74,7 @@ impl File {
     }
 }
 
-/// All files as they were at one time.
+/// The contents of all three files from one reload.
 #[derive(PartialEq)]
 pub(super) struct Files {
     certificate: File,
@@ -91,7 +92,7 @@ impl Files {
     }
 }
 
-/// What new connections are made with.
+/// The TLS configurations for new connections.
 pub(super) struct Keys {
     pub(super) files: Files,
     pub(super) client: TlsConnector,
@@ -101,7 +102,7 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Makes keys of files; where nodes have a name, the certificate must carry it.
+    /// Validates the files and builds the configurations. If `name` is set, the certificate must be valid for it.
     pub(super) fn new(files: Files, name: Option<&ServerName<'_>>, clock: &Arc<dyn Clock>) -> Result<Self, TlsError> {
         let (certificate, authorities) = (&files.certificate, &files.authorities);
         let chain = certificate.certificates()?;
@@ -119,7 +120,7 @@ impl Keys {
         let server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time) as _);
         let server = server.with_protocol_versions(&[&TLS13]).map_err(wrong)?.with_client_cert_verifier(verifier);
         let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(wrong)?;
-        // A session that is taken up again is not checked again.
+        // Disable session resumption, which would skip certificate verification.
         server.send_tls13_tickets = 0;
         server.alpn_protocols = vec![HTTP_2.to_vec()];
         let client = ClientConfig::builder_with_details(provider, time);
@@ -131,7 +132,7 @@ impl Keys {
     }
 }
 
-/// Checks a node's certificate as the other nodes will; when it expires.
+/// Verifies this node's certificate as its peers will, and returns its expiry time.
 fn check_own(
     chain: &[CertificateDer<'_>],
     verifier: &dyn ClientCertVerifier,
@@ -143,7 +144,7 @@ fn check_own(
     if let Some(name) = name {
         carries(own, name)?;
     }
-    // It says when a certificate expires only when it has.
+    // rustls reports the expiry time only in the error for an expired certificate.
     let at_the_end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     match verifier.verify_client_cert(own, between, at_the_end_of_time) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
@@ -153,18 +154,18 @@ fn check_own(
     }
 }
 
-/// Whether a certificate, which was verified, is for a name.
+/// Checks that an already verified certificate is valid for `name`.
 pub(super) fn carries(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
-/// What an operator is told. It is the same text as long as the reason is the same.
+/// Describes an error for operators. The same cause always gives the same text.
 pub(super) fn said(e: &rustls::Error) -> String {
     match e {
         rustls::Error::InvalidCertificate(wrong) => match wrong {
             CertificateError::ExpiredContext { .. } => "the certificate has expired".to_owned(),
             CertificateError::NotValidYetContext { .. } => "the certificate is not valid yet".to_owned(),
-            CertificateError::UnknownIssuer => "the certificate is of no authority in ca_file".to_owned(),
+            CertificateError::UnknownIssuer => "the certificate is not signed by a CA in ca_file".to_owned(),
             wrong => wrong.to_string(),
         },
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the other side speaks no TLS".to_owned(),
