@@ -1,10 +1,11 @@
-//! Wire formats: upstream's, generated from `proto/vendor` or by `prometheus-client`, which has them anyway, and our own.
+//! Protobuf types: our own, and upstream's (generated from `proto/vendor` or re-exported from `prometheus-client`).
 //!
-//! *Invariants:* upstream's types are for encoding (load generator, self-monitoring, remote read, federation) and as the oracle of tests.
+//! *Invariants:* upstream's types are used for encoding (load generator, self-monitoring, remote read, federation) and
+//! as a test oracle.
 //!
-//! *Not here:* decoding of write requests (`ingest::decode`, by hand: seven times faster than these types).
+//! *Not here:* decoding of write requests (`ingest::decode`, handwritten and seven times faster than these types).
 
-/// The exposition format as messages.
+/// The protobuf exposition format.
 pub use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as client;
 
 /// Remote write 1.0 and remote read.
@@ -19,7 +20,7 @@ pub mod write_v2 {
     include!(concat!(env!("OUT_DIR"), "/io.prometheus.write.v2.rs"));
 }
 
-/// What nodes of a cluster say to each other.
+/// The node-to-node API.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.rs"));
