@@ -1,7 +1,9 @@
-//! Which series are being written: counted once a minute, for limits and for the decision what a flush would free.
+//! Tracks which series receive samples. They are counted once a minute, for series limits and to estimate how much
+//! memory a flush would free.
 //!
-//! *Invariants:* nothing here is replicated, and no verdict depends on it. A series that leaves the head with a flush while it is
-//! being written stays known for some minutes: it keeps its place under the tenant's limit until its next sample.
+//! *Invariants:* this state is not replicated, and no verdict depends on it. A series that a flush retires while it is
+//! still being written is remembered for some minutes, so it keeps its share of the tenant's limit until its next
+//! sample.
 //!
 //! *Not here:* limits (`ingest::rooms`), early flushes (`ingest::flush`).
 
@@ -9,31 +11,31 @@ use super::core::Head;
 use super::left::Left;
 use crate::model::TenantId;
 
-/// A series without a sample for more minutes is not being written.
+/// A series counts as being written for this many minutes after its last sample.
 const WRITTEN_MINUTES: u16 = 5;
-/// The same of a series with a single sample: it is often the only one.
+/// The shorter period for a series with a single sample, which often never gets a second one.
 const WRITTEN_ONCE_MINUTES: u16 = 1;
 
-/// The activity of a tenant's series.
 #[derive(Debug, Default)]
 pub(super) struct Activity {
-    /// Series that were active when they were last counted, and those that are new since.
+    /// Series that were active at the last count, plus those created since.
     active: u64,
-    /// Series that were being written, likewise.
+    /// Series that were being written at the last count, plus those created since.
     written: u64,
-    /// Series that left while they were being written.
+    /// Series that were retired while they were being written.
     left: Left,
 }
 
 impl Activity {
-    /// Counts a new series, which may be one that comes back.
+    /// Counts a new series, which may be a recently retired one.
     pub(super) fn begin(&mut self, hash: u64) {
         self.left.remove(hash);
         self.active += 1;
         self.written += 1;
     }
 
-    /// Counts a series that leaves the head, `idle` minutes after its last sample; [`Activity::settle`] has to follow the last.
+    /// Counts a series that is retired `idle` minutes after its last sample. Call [`Activity::finish_retiring`] after
+    /// the last one.
     pub(super) fn end(&mut self, hash: u64, seen: u16, idle: u16) {
         self.active = self.active.saturating_sub(1);
         if idle <= WRITTEN_MINUTES {
@@ -42,7 +44,7 @@ impl Activity {
         }
     }
 
-    /// Ends what [`Activity::end`] began.
+    /// Completes a run of [`Activity::retire`] calls.
     pub(super) fn settle(&mut self) {
         self.left.settle();
     }
@@ -53,8 +55,8 @@ impl Activity {
 }
 
 impl Head {
-    /// Says that a minute has passed, and counts the series that got a sample within as many minutes as their tenant's series may
-    /// be idle. O(series).
+    /// Advances the head's clock by a minute and recounts the series that received a sample within their tenant's idle
+    /// timeout. O(series).
     pub fn count_active(&mut self, idle_minutes: impl Fn(&TenantId) -> u16) {
         self.minute = self.minute.wrapping_add(1);
         let minute = self.minute;
@@ -73,18 +75,18 @@ impl Head {
         }
     }
 
-    /// Active series of a tenant, those included that became idle since they were last counted.
+    /// Active series of a tenant, including any that became idle since the last count.
     pub fn active_series(&self, tenant: &TenantId) -> u64 {
         let activity = self.tenant(tenant).map(|n| &self.tenants[n.0 as usize].activity);
         activity.map_or(0, |activity| activity.active + activity.left.len())
     }
 
-    /// Whether a series left with a flush while it was being written.
+    /// Whether a flush retired the series while it was being written.
     pub fn comes_back(&self, tenant: &TenantId, hash: u64) -> bool {
         self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.left.contains(hash))
     }
 
-    /// Series of all tenants that are being written: those that a flush frees come back at once.
+    /// Number of series being written, over all tenants. A flush does not free them: they are recreated at once.
     pub fn written_series(&self) -> u64 {
         self.tenants.iter().map(|tenant| tenant.activity.written).sum()
     }

@@ -1,10 +1,16 @@
-//! Takes one sample and says what became of it.
+//! Appends one sample and returns its verdict.
 //!
-//! *Invariants:* a sample in order of its series costs O(1) and, but for the growth of its chunk, no allocation. A
-//! timestamp is held at most once per series.
+//! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise.
 //!
-//! *Not here:* samples that are not newer than their series (`late`), limits and samples from the future
-//! (`ingest::admit`).
+//! *Flow:*
+//! 1. Look up the series and reject the sample if it is too old.
+//! 2. Defer a late sample to the end of the entry.
+//! 3. Append an in-order sample to the open chunk. Start a new chunk if that is full or belongs to another window.
+//!
+//! *Invariants:* an in-order sample costs O(1) and allocates only to grow its chunk. A series holds each timestamp at
+//! most once.
+//!
+//! *Not here:* late samples (`late`), limits and samples from the future (`ingest::admit`).
 
 use std::sync::Arc;
 
@@ -17,26 +23,25 @@ use super::window::{Windows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
 
-/// Samples at which a chunk of floats is full.
+/// A float chunk is full at this many samples.
 pub(super) const FULL_SAMPLES: usize = 1024;
-/// Bytes at which a chunk of floats is full; one of histograms takes twice as many.
+/// A float chunk is full at this many bytes, a histogram chunk at twice as many.
 pub(super) const FULL_BYTES: usize = 2048;
 
-/// What became of a sample.
+/// The result of appending a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Verdict {
-    /// Held now.
     Accepted = 0,
-    /// Held already, with the same value: fine.
+    /// Already stored with the same value. Not an error.
     Duplicate = 1,
-    /// Another value is held at this timestamp.
+    /// A different value is stored at this timestamp.
     Conflict = 2,
-    /// Older than the tenant's newest sample by more than the limit (or so far out that no head holds it).
+    /// Older than the tenant's newest sample by more than the limit, or outside the range of representable windows.
     TooOld = 3,
-    /// There is no series of this id (any more): resolve the labels again.
+    /// The series id is unknown or retired: resolve the labels again.
     UnknownSeries = 4,
-    /// The head holds as many windows as it may: again when some were flushed.
+    /// The head is at its window limit: retry after a flush.
     NoRoom = 5,
 }
 
@@ -49,7 +54,7 @@ impl Head {
         judged.unwrap_or_else(|| self.settle_one(late))
     }
 
-    /// Appends a native histogram; as [`Head::append_float`].
+    /// Like [`Head::append_float`], for a native histogram.
     pub fn append_histogram(
         &mut self,
         id: SeriesId,
@@ -63,8 +68,8 @@ impl Head {
         judged.unwrap_or_else(|| self.settle_one(late))
     }
 
-    /// Appends a float of an entry, the `row`th sample. A sample that is not newer than its series is kept in `late` and has no
-    /// verdict before [`Head::settle`].
+    /// Appends a float, the `row`th sample of an entry. A late sample may be deferred to `late`, and then gets its
+    /// verdict in [`Head::apply_late`].
     #[inline]
     pub fn take_float(
         &mut self,
@@ -82,7 +87,7 @@ impl Head {
         };
         series.seen = self.minute;
         if t <= series.floats.last_t() {
-            // A request that is repeated, as long as nothing newer has come.
+            // Fast path for a retried request, as long as no newer sample has arrived.
             if t == series.floats.last_t() && !series.floats.is_empty() {
                 return Some(repeated(&Value::Float(series.floats.last_v()), &Value::Float(v)));
             }
@@ -114,7 +119,7 @@ impl Head {
         Some(Verdict::Accepted)
     }
 
-    /// As [`Head::take_float`], for a native histogram.
+    /// Like [`Head::append_float_row`], for a native histogram.
     pub fn take_histogram(
         &mut self,
         id: SeriesId,
@@ -156,14 +161,14 @@ impl Head {
         encoder.push(t, h);
         let grown = encoder.bytes() - len;
         series.floats.set_last_t(t);
-        // It may take less than before: the encoder keeps the newest histogram, and stale markers have no buckets.
+        // The series may shrink: the encoder keeps the newest histogram, and stale markers have no buckets.
         self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         self.windows.record(window, t, grown);
         tenant.newest = tenant.newest.max(t);
         Some(Verdict::Accepted)
     }
 
-    /// Keeps an exemplar of a series. One older than the newest of its series is `TooOld`.
+    /// Stores an exemplar. Returns `TooOld` if its series has a newer one.
     pub fn append_exemplar(&mut self, id: SeriesId, row: &ExemplarRow) -> Verdict {
         let Some(series) = self.ids.get(id.0).and_then(|slot| self.slab.get(slot)) else {
             return Verdict::UnknownSeries;
@@ -186,7 +191,7 @@ fn begin(series: &mut Series, windows: &mut Windows, bytes: &mut usize, window: 
     series.window = window;
 }
 
-/// Notes the start timestamp of the sample that is about to be appended in order.
+/// Records the start timestamp of the in-order sample that is about to be appended.
 fn push_start(series: &mut Series, bytes: &mut usize, start: i64) {
     if start == 0 && series.extra.as_ref().is_none_or(|e| e.starts.is_empty()) {
         return;

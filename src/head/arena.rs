@@ -1,22 +1,18 @@
-//! Pages: series in slots, id → slot, and the label lists of all series, without one allocation per series.
+//! Paged storage for series, the id → slot map and label lists, which avoids an allocation per series.
 //!
-//! *Invariants:* a page is filled to its capacity before the next is made, so at most one page per table is slack; a slot
-//! is reused only after its series was removed.
+//! *Invariants:* a page is filled before the next is allocated, so slack is at most one page per table. A slot is
+//! reused only after its series was removed.
 //!
-//! *Not here:* what a series is (`series`).
+//! *Not here:* the contents of a series (`series`).
 
 use super::series::Series;
 
-/// Slots per page.
 const SLOTS: usize = 512;
-/// Ids per page.
 const IDS: usize = 1024;
-/// Label pairs per page.
 const PAIRS: usize = 1 << 14;
-/// No slot.
 const NONE: u32 = u32::MAX;
 
-/// Series by slot.
+/// Stores series, indexed by slot.
 #[derive(Debug, Default)]
 pub(super) struct Slab {
     pages: Vec<Vec<Option<Series>>>,
@@ -63,7 +59,7 @@ impl Slab {
         slots.filter_map(|(slot, series)| series.as_mut().map(|s| (slot as u32, s)))
     }
 
-    /// Whether more than three quarters of a larger slab are slots of series that are gone.
+    /// Whether the slab is large and more than three quarters of its slots have been freed.
     pub(super) fn is_sparse(&self) -> bool {
         let slots = self.pages.len() * SLOTS;
         self.pages.len() > 4 && (slots - self.free.len()) * 4 < slots
@@ -85,7 +81,7 @@ struct IdPage {
     slots: [u32; IDS],
 }
 
-/// Slot by series id; pages whose series are all gone take no memory.
+/// Maps series ids to slots. A page is freed when its last series is removed.
 #[derive(Debug, Default)]
 pub(super) struct IdMap {
     pages: Vec<Option<Box<IdPage>>>,
@@ -129,12 +125,12 @@ impl IdMap {
 #[derive(Debug, Default)]
 pub(super) struct LabelArena {
     pages: Vec<Vec<u32>>,
-    /// Pairs of lists that are still used.
+    /// Number of pairs in lists that are still in use.
     live: usize,
 }
 
 impl LabelArena {
-    /// Stores a list; where it is.
+    /// Stores a list and returns its offset.
     pub(super) fn push(&mut self, pairs: &[u32]) -> u32 {
         debug_assert!(pairs.len() <= PAIRS, "BUG: a series has {} labels", pairs.len());
         if self.pages.last().is_none_or(|page| page.len() + pairs.len() > PAIRS) {
@@ -157,7 +153,7 @@ impl LabelArena {
         self.live -= usize::from(len);
     }
 
-    /// Whether more than half of a larger arena is of series that are gone: time to copy what is left.
+    /// Whether the arena is large and more than half of it belongs to removed series.
     pub(super) fn wants_rebuild(&self) -> bool {
         self.pages.len() > 4 && self.live * 2 < self.pages.len() * PAIRS
     }

@@ -1,9 +1,11 @@
-//! Which series has a label set: one table entry per series, found without touching the series.
+//! Looks up a series by label set, with one table entry per series and without reading the series itself.
 //!
-//! *Invariants:* every series has one entry, under its series hash. The fingerprint of a label set is a second hash,
-//! under a seed that only this process knows: [`ByLabels::find`] takes a series for another one only where both hashes
-//! meet, which is one chance in 2⁶⁴ for label sets made to have equal series hashes, and one in 2¹²⁸ otherwise. What
-//! replicas must agree on does not rest on it: they compare labels ([`ByLabels::find_exact`]).
+//! *Invariants:*
+//! - Every series has one entry, keyed by its series hash.
+//! - The fingerprint of a label set is a second hash, with a seed private to this process. [`SeriesLookup::find`]
+//!   returns the wrong series only if both hashes collide: one chance in 2⁶⁴ for label sets crafted to have equal
+//!   series hashes, and one in 2¹²⁸ otherwise.
+//! - Replicated state does not depend on fingerprints: replicas compare labels ([`SeriesLookup::find_exact`]).
 //!
 //! *Not here:* the labels (`index`, `arena`).
 
@@ -17,7 +19,7 @@ struct Entry {
     slot: u32,
 }
 
-/// Series by label set, of all tenants of a head.
+/// Maps label sets to series, for all tenants of a head.
 #[derive(Debug)]
 pub(super) struct ByLabels {
     table: HashTable<Entry>,
@@ -36,7 +38,7 @@ impl ByLabels {
     /// The second hash of a label set.
     #[inline]
     pub(super) fn fingerprint(&self, tenant: u32, canonical: &str) -> u64 {
-        // Tenants are kept apart by the seed; the factor spreads their small numbers over all its bits.
+        // The seed separates tenants; the multiplication spreads their small indexes over all its bits.
         let seed = self.seed ^ u64::from(tenant).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         xxh3_64_with_seed(canonical.as_bytes(), seed)
     }
@@ -47,12 +49,12 @@ impl ByLabels {
         self.table.find(hash, |e| e.fingerprint == fingerprint).map(|e| e.id)
     }
 
-    /// Id of the series under this hash whose slot `is_it`.
+    /// Id of the series with this hash whose slot satisfies `is_match`.
     pub(super) fn find_exact(&self, hash: u64, is_it: impl Fn(u32) -> bool) -> Option<u32> {
         self.table.find(hash, |e| is_it(e.slot)).map(|e| e.id)
     }
 
-    /// Adds a series; `hash_of` a slot is its series hash.
+    /// Adds a series. `hash_of` returns the series hash of a slot.
     pub(super) fn insert(
         &mut self,
         (tenant, hash, canonical): (u32, u64, &str),
@@ -69,7 +71,7 @@ impl ByLabels {
         }
     }
 
-    /// Notes where every series is now, and gives room back that they do not need.
+    /// Updates the slot of every series and releases spare capacity.
     pub(super) fn move_slots(&mut self, slot_of: impl Fn(u32) -> Option<u32>, hash_of: impl Fn(u32) -> u64) {
         for entry in self.table.iter_mut() {
             entry.slot = slot_of(entry.id).unwrap_or(entry.slot);

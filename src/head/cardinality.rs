@@ -1,16 +1,16 @@
-//! How many series there are of what, for whoever looks for the label that makes too many.
+//! Cardinality statistics, for finding the labels that cause the most series.
 
 use super::matching::sure;
 use super::reader::{ENTRIES, HeadReader, VALUE_WORK};
 use crate::model::Matcher;
 
-/// How many series carry each label pair: copied out of the head, because adding up takes longer than copying.
+/// Series counts per label pair. They are copied out of the head because aggregating takes longer than copying.
 #[derive(Debug, Default)]
 pub struct LabelPairs {
-    /// Series that were selected.
+    /// Number of selected series.
     pub series: u64,
     names: Vec<Box<str>>,
-    /// Place of the name, end of the value in `texts`, number of series.
+    /// Index into `names`, end offset of the value in `texts`, number of series.
     values: Vec<(u32, usize, u64)>,
     texts: String,
 }
@@ -31,8 +31,8 @@ impl LabelPairs {
 }
 
 impl HeadReader<'_> {
-    /// Every label name and value of the series that fulfil all matchers, with the number of series that carry it. `admit`
-    /// is told the bytes by which the answer grows, and ends it with an error.
+    /// Returns every label pair of the matching series with its series count. `admit` receives the bytes by which the
+    /// result grows, and can abort with an error.
     pub fn label_pairs<E>(
         &mut self,
         matchers: &[Matcher],
@@ -40,7 +40,7 @@ impl HeadReader<'_> {
     ) -> Result<LabelPairs, E> {
         let wanted = (!matchers.is_empty()).then(|| self.matching(matchers));
         let mut admitted = 0;
-        // With the place of the next value of the last name.
+        // `next` is the index of the next value of the last name.
         let (_, mut pairs) = self.each_place(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
             for _ in 0..ENTRIES {
                 let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
@@ -71,7 +71,7 @@ impl HeadReader<'_> {
         self.now().map_or(0, |(_, tenant)| tenant.index.all.len())
     }
 
-    /// Number of the tenant's chunks, open ones too. O(series).
+    /// Number of the tenant's chunks, including open ones. O(series).
     pub fn chunks(&mut self) -> u64 {
         let Some((_, tenant)) = self.now() else { return 0 };
         let (all, mut chunks) = (tenant.index.all.clone(), tenant.left_out);

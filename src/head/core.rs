@@ -1,8 +1,15 @@
-//! The head: its tables, who is in it, and what it weighs.
+//! The head: its tables, its tenants and series, and its memory accounting.
 //!
-//! *Invariants:* `bytes` follows every change of a series; `check_invariants` recounts.
+//! *Terms:*
+//! - *series id*: identifies a series in log entries. It is the same on all replicas and never reused.
+//! - *slot*: the position of a series in the slab. It is local to the replica and may change.
 //!
-//! *Not here:* appending (`append`), windows' way (`flush`), reading (`select`), snapshots (`snapshot`, `restore`).
+//! *Flow:* label set → series id (`by_labels`) → slot (`ids`) → series (`slab`).
+//!
+//! *Invariants:* `bytes` tracks every change to a series; `check_invariants` recounts it.
+//!
+//! *Not here:* appending (`append`), closing and dropping windows (`flush`), reading (`select`), snapshots (`snapshot`,
+//! `restore`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +27,13 @@ use super::series::Series;
 use super::window::{WindowInfo, Windows, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
 
-/// Bounds of a head. They are part of the replicated state: all replicas must be made with equal ones, and a restored
-/// head keeps those of its snapshot.
+/// Limits of a head. They are part of the replicated state: all replicas must be created with the same options, and a
+/// restored head uses those of its snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeadOptions {
-    /// Most exemplars kept per tenant.
+    /// Maximum number of exemplars per tenant.
     pub exemplars: usize,
-    /// Most metrics per tenant whose metadata is kept.
+    /// Maximum number of metrics with metadata, per tenant.
     pub metadata_metrics: usize,
 }
 
@@ -36,7 +43,7 @@ impl Default for HeadOptions {
     }
 }
 
-/// A tenant's number within one head.
+/// A tenant's index within one head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TenantIdx(pub u32);
 
@@ -49,27 +56,25 @@ pub(super) struct Tenant {
     pub(super) exemplars: Exemplars,
     pub(super) metadata: Metadata,
     pub(super) activity: Activity,
-    /// Chunks that a part of a head does not hold; 0 in a whole one.
+    /// Number of chunks omitted from a head part; 0 in a complete head.
     pub(super) left_out: u64,
 }
 
-/// Figures of one tenant in one shard.
+/// Statistics of one tenant in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TenantStats {
-    /// Series it has.
     pub series: usize,
     /// Newest accepted timestamp, milliseconds; `i64::MIN` before the first.
     pub newest_t: i64,
 }
 
-/// Figures of a head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
     /// Series of all tenants.
     pub series: usize,
     /// Heap bytes held (a close estimate).
     pub bytes: usize,
-    /// Samples held, by the windows' count.
+    /// Sum of the windows' sample counts.
     pub samples: u64,
 }
 
@@ -85,18 +90,19 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: Windows,
     pub(super) next_id: u32,
-    /// Another one whenever series leave, after which label pairs may have other ids and places in lists.
+    /// Replaced whenever series are retired, which may change the ids and list positions of label pairs. Readers
+    /// compare it by pointer.
     pub(super) places: Arc<()>,
     pub(super) series: usize,
-    /// Heap bytes of all series beyond their slots.
+    /// Heap bytes of all series, excluding their slots.
     pub(super) series_bytes: usize,
     pub(super) scratch: Vec<u32>,
-    /// Counts minutes, as far as it is told: no verdict reads it, and replicas may differ.
+    /// Minute counter, advanced by `count_active`. No verdict depends on it, and it may differ between replicas.
     pub(super) minute: u16,
 }
 
 impl Head {
-    /// An empty head. `seed` is this process's own, drawn at random: see [`ByLabels`].
+    /// Creates an empty head. `seed` must be random and private to this process: see [`SeriesLookup`].
     pub fn new(options: HeadOptions, seed: u64) -> Self {
         Self {
             options,
@@ -116,12 +122,12 @@ impl Head {
         }
     }
 
-    /// The number of a tenant, if it has ever been written.
+    /// The index of a tenant, if it has ever been written to.
     pub fn tenant(&self, tenant: &TenantId) -> Option<TenantIdx> {
         self.by_tenant.get(tenant).map(|n| TenantIdx(*n))
     }
 
-    /// The number of a tenant, given now if it has none.
+    /// The index of a tenant, assigned on first use.
     pub fn tenant_or_create(&mut self, tenant: &TenantId) -> TenantIdx {
         if let Some(n) = self.by_tenant.get(tenant) {
             return TenantIdx(*n);
@@ -140,12 +146,11 @@ impl Head {
         TenantIdx(n)
     }
 
-    /// The seed it was made with.
     pub fn seed(&self) -> u64 {
         self.by_labels.seed()
     }
 
-    /// All tenants ever written, in order of their numbers.
+    /// All tenants ever written to, in index order.
     pub fn tenants(&self) -> impl Iterator<Item = (TenantIdx, &TenantId)> {
         self.tenants.iter().enumerate().map(|(n, t)| (TenantIdx(n as u32), &t.id))
     }
@@ -156,10 +161,10 @@ impl Head {
         self.by_labels.find(hash, fingerprint).map(SeriesId)
     }
 
-    /// As [`Head::lookup`], for many label sets of one tenant, in their order.
+    /// Like [`Head::lookup`], for many label sets of one tenant. Preserves their order.
     ///
-    /// The table is far larger than the processor's caches. Hashing all labels first leaves a loop so short that the
-    /// processor waits for several entries at once.
+    /// The table is far larger than the CPU caches. Hashing all labels first makes the lookup loop so short that
+    /// several cache misses overlap.
     pub fn lookup_all<'a>(
         &self,
         tenant: TenantIdx,
@@ -170,7 +175,7 @@ impl Head {
         hashed.into_iter().map(|(hash, fingerprint)| self.by_labels.find(hash, fingerprint).map(SeriesId))
     }
 
-    /// As [`Head::lookup`], comparing the labels themselves: what `apply` goes by.
+    /// Like [`Head::lookup`], but compares the labels themselves, as `apply` requires.
     fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
         let is_it = |slot| {
@@ -181,7 +186,7 @@ impl Head {
         self.by_labels.find_exact(hash, is_it).map(SeriesId)
     }
 
-    /// The series with this label set, made now if there is none.
+    /// Returns the series with this label set, creating it if necessary.
     pub fn get_or_create(&mut self, tenant: &TenantId, hash: u64, canonical: &str) -> SeriesId {
         let tenant = self.tenant_or_create(tenant);
         if let Some(id) = self.lookup_exact(tenant, hash, canonical) {
@@ -198,7 +203,7 @@ impl Head {
         SeriesId(self.next_id)
     }
 
-    /// Makes a series with a given id, higher than all before.
+    /// Creates a series with the given id, which must exceed all earlier ids. Returns its slot.
     pub(super) fn insert_series(&mut self, id: u32, tenant: TenantIdx, hash: u64, canonical: &str) -> u32 {
         let mut list = std::mem::take(&mut self.scratch);
         self.tenants[tenant.0 as usize].index.add_series(id, canonical, &mut list);
@@ -220,7 +225,6 @@ impl Head {
         self.ids.get(id.0).is_some()
     }
 
-    /// The tenant of a series.
     pub fn series_tenant(&self, id: SeriesId) -> Option<TenantIdx> {
         let slot = self.ids.get(id.0)?;
         self.slab.get(slot).map(|s| TenantIdx(s.tenant))
@@ -231,13 +235,11 @@ impl Head {
         self.windows.list().to_vec()
     }
 
-    /// Figures of one tenant.
     pub fn tenant_stats(&self, tenant: &TenantId) -> Option<TenantStats> {
         let tenant = &self.tenants[self.tenant(tenant)?.0 as usize];
         Some(TenantStats { series: tenant.index.all.len() as usize, newest_t: tenant.newest })
     }
 
-    /// Figures of the head.
     pub fn stats(&self) -> Stats {
         let samples = self.windows.list().iter().map(|w| w.samples).sum();
         Stats { series: self.series, bytes: self.bytes(), samples }
@@ -260,13 +262,13 @@ impl Head {
             + self.labels.heap_bytes()
     }
 
-    /// Notes metadata of a tenant; `false` when refused because too many metrics have some.
+    /// Stores a metadata row. Returns `false` if the tenant is at its limit of metrics with metadata.
     pub fn put_metadata(&mut self, tenant: &TenantId, row: MetadataRow) -> bool {
         let tenant = self.tenant_or_create(tenant);
         self.tenants[tenant.0 as usize].metadata.put(row, self.options.metadata_metrics)
     }
 
-    /// Recounts everything that is kept incrementally; panics where it differs. For tests.
+    /// Recomputes all incrementally maintained state and panics on a mismatch. For tests.
     pub fn check_invariants(&self) {
         let mut bytes = 0;
         for (slot, series) in self.slab.iter() {
@@ -281,7 +283,7 @@ impl Head {
         assert!(self.windows_are_sound(), "BUG: samples per window: {:?}", self.windows.list());
     }
 
-    /// Whether the windows list just the samples that the series hold.
+    /// Whether the windows are well ordered and their sample counts match the series.
     pub(super) fn windows_are_sound(&self) -> bool {
         let mut counted = BTreeMap::<(i64, u32), u64>::new();
         for (_, series) in self.slab.iter() {

@@ -1,6 +1,6 @@
-//! The newest exemplars of one tenant, in a ring.
+//! A ring buffer of one tenant's newest exemplars.
 //!
-//! *Invariants:* bounded in number; of one series the timestamps do not go back.
+//! *Invariants:* the number of exemplars is limited. Timestamps within a series never decrease.
 //!
 //! *Not here:* labels of the series (`index`).
 
@@ -12,22 +12,20 @@ use hashbrown::HashMap;
 use super::append::Verdict;
 use crate::model::{Exemplar, Labels};
 
-/// Exemplars of one series.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeriesExemplars {
     /// Labels of the series.
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    /// In order of time.
+    /// Sorted by timestamp.
     pub exemplars: Vec<Exemplar>,
 }
 
-/// One exemplar of the ring.
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) series: u32,
-    /// Generation of its window that it is flushed with.
+    /// The window generation that the exemplar is flushed with.
     pub(super) generation: u32,
     pub(super) exemplar: Exemplar,
 }
@@ -35,9 +33,9 @@ pub(super) struct Entry {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Exemplars {
     ring: VecDeque<Entry>,
-    /// Number of the ring's first entry since the beginning.
+    /// Sequence number of the ring's first entry.
     first: u64,
-    /// Number of the newest entry of each series.
+    /// Sequence number of the newest entry of each series.
     newest: HashMap<u32, u64, FixedState>,
     bytes: usize,
 }
@@ -47,7 +45,7 @@ fn entry_bytes(entry: &Entry) -> usize {
 }
 
 impl Exemplars {
-    /// Adds an exemplar, the oldest giving way beyond `max`.
+    /// Adds an exemplar, evicting the oldest to stay within `max`.
     pub(super) fn push(&mut self, entry: Entry, max: usize) -> Verdict {
         if let Some(last) = self.newest.get(&entry.series).and_then(|n| self.ring.get((n - self.first) as usize)) {
             let (old, new) = (&last.exemplar, &entry.exemplar);
@@ -79,7 +77,7 @@ impl Exemplars {
         self.bytes -= entry_bytes(&entry);
     }
 
-    /// Keeps only those of series for which `keep` holds.
+    /// Keeps only the exemplars of series for which `keep` returns true.
     pub(super) fn retain(&mut self, keep: impl Fn(u32) -> bool) {
         if self.ring.iter().all(|e| keep(e.series)) {
             return;

@@ -1,7 +1,7 @@
-//! The end of a window: closing it, handing its samples out, dropping them.
+//! The head's side of a flush: closing a window, exporting its samples and dropping them.
 //!
-//! *Invariants:* a closed generation never changes; dropping it leaves readers with what they hold. A series goes when
-//! nothing of it is left.
+//! *Invariants:* a closed generation never changes, and dropping it does not affect chunks that readers hold. A series
+//! is retired once it has no samples left.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard`).
 
@@ -17,32 +17,29 @@ use super::window::{start_of, window_of};
 use crate::chunk::{Chunk, ChunkCursor, Error};
 use crate::model::{Columns, Labels, TenantId, TimeRange, time};
 
-/// Everything one generation of a window holds; owns its memory, so it is read outside of the lock.
+/// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
 #[derive(Debug, Clone)]
 pub struct WindowSnapshot {
     /// First timestamp of the window.
     pub start: i64,
-    /// Generation.
     pub generation: u32,
-    /// Tenants that have something in it.
+    /// Only tenants with data in this generation.
     pub tenants: Vec<TenantWindow>,
 }
 
-/// One tenant's part.
+/// One tenant's data in a [`WindowSnapshot`].
 #[derive(Debug, Clone)]
 pub struct TenantWindow {
-    /// The tenant.
     pub tenant: TenantId,
-    /// Its series with samples, in order of id.
+    /// Series with samples, in id order.
     pub series: Vec<WindowSeries>,
-    /// Its exemplars, by series in order of id.
+    /// Grouped by series, in id order.
     pub exemplars: Vec<SeriesExemplars>,
 }
 
 /// One series' samples of one generation.
 #[derive(Debug, Clone)]
 pub struct WindowSeries {
-    /// Labels.
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
@@ -64,12 +61,10 @@ impl WindowSeries {
         Ok(())
     }
 
-    /// Number of samples.
     pub fn samples(&self) -> usize {
         self.chunks.iter().map(Chunk::len).sum()
     }
 
-    /// Bytes of its chunks.
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Chunk::heap_bytes).sum()
     }
@@ -90,7 +85,7 @@ fn append(out: &mut Columns, part: &mut Columns) {
 }
 
 impl Series {
-    /// Chunks of one generation, packing what is open; O(chunks).
+    /// Returns the chunks of one generation, encoding open and out-of-order samples. O(chunks).
     fn chunks_of(&self, window: i32, generation: u32) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();
         let mine = |c: &Chunk| window_of(c.first_t()) == Some(window);
@@ -108,7 +103,7 @@ impl Series {
         out
     }
 
-    /// Packs whatever is open of one generation.
+    /// Seals the open chunk and the out-of-order buffer of one generation.
     fn seal_generation(&mut self, window: i32, generation: u32) {
         if self.is_open() && self.window == window && self.generation == generation {
             self.seal();
@@ -125,7 +120,7 @@ impl Series {
         }
     }
 
-    /// Tells window, generation and number of samples of each part it holds. For checks.
+    /// Calls `visit` with the window, generation and sample count of each chunk and buffer. For consistency checks.
     pub(super) fn count_samples(&self, mut tell: impl FnMut(i32, u32, u64)) {
         for c in &self.sealed {
             tell(window_of(c.chunk.first_t()).unwrap_or(i32::MIN), c.generation, c.chunk.len() as u64);
@@ -140,8 +135,8 @@ impl Series {
 }
 
 impl Head {
-    /// Freezes the open generation of the window that begins at `window_start`; its number, or `None` when there is no
-    /// open one. O(series). Later samples of the window open the next generation.
+    /// Closes the open generation of the window at `window_start` and returns its number, or `None` if none is open.
+    /// Later samples for the window open the next generation. O(series).
     pub fn close(&mut self, window_start: i64) -> Option<u32> {
         let window = window_of(window_start)?;
         let generation = self.windows.close(window)?;
@@ -153,7 +148,7 @@ impl Head {
         Some(generation)
     }
 
-    /// What a generation holds, by tenant; cheap for a closed one (chunks are shared, labels copied).
+    /// Returns the contents of a generation by tenant. Cheap if it is closed: chunks are shared, labels copied.
     pub fn window_series(&self, window_start: i64, generation: u32) -> WindowSnapshot {
         let mut out = WindowSnapshot { start: window_start, generation, tenants: Vec::new() };
         let Some(window) = window_of(window_start) else { return out };
@@ -175,8 +170,8 @@ impl Head {
         out
     }
 
-    /// Drops a closed generation, and every series of which nothing is left; `false` when there is no such closed
-    /// generation. O(series).
+    /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.
+    /// O(series).
     pub fn mark_flushed(&mut self, window_start: i64, generation: u32) -> bool {
         let Some(window) = window_of(window_start) else { return false };
         if !self.windows.remove(window, generation) {

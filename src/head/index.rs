@@ -1,8 +1,8 @@
-//! The labels of one tenant's series: interned (name, value) pairs, and which series carry each.
+//! One tenant's inverted index: interned (name, value) pairs and their postings.
 //!
-//! *Invariants:* a pair exists as long as some series carries it; its id may be given again afterwards. Names stay.
+//! *Invariants:* a pair exists as long as some series has it; its id may be reused afterwards. Names are not removed.
 //!
-//! *Not here:* evaluating matchers (`select`), label lists of series (`arena`).
+//! *Not here:* evaluating matchers (`matching`), label lists of series (`arena`).
 
 use hashbrown::HashTable;
 use roaring::RoaringBitmap;
@@ -24,7 +24,7 @@ pub(super) struct Pair {
     pub(super) value: Box<str>,
     pub(super) postings: Postings,
     pub(super) name: u32,
-    /// Where it is in [`Name::pairs`].
+    /// Index of this pair in [`InternedName::pairs`].
     at: u32,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Index {
     by_pair: HashTable<u32>,
     /// All series of the tenant.
     pub(super) all: RoaringBitmap,
-    /// Heap bytes of texts and postings (the latter estimated).
+    /// Heap bytes of strings and postings (the latter estimated).
     bytes: usize,
 }
 
@@ -49,7 +49,7 @@ fn name_hash(name: &str) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), 0)
 }
 
-/// What the allocator takes for a short string.
+/// Allocated size of a short string.
 fn text_bytes(len: usize) -> usize {
     len.next_multiple_of(if len <= 128 { 16 } else { 64 })
 }
@@ -63,13 +63,12 @@ impl Index {
         self.by_name.find(name_hash(name), |id| *self.names[*id as usize].text == *name).copied()
     }
 
-    /// Some names from a place on, those too that no series has any more.
+    /// Up to `max` names from index `start`, including names that no series uses any more.
     pub(super) fn names_from(&self, place: usize, most: usize) -> &[Name] {
         let rest = self.names.get(place..).unwrap_or_default();
         &rest[..most.min(rest.len())]
     }
 
-    /// The text of a name.
     pub(super) fn name_text(&self, id: u32) -> &str {
         &self.names[id as usize].text
     }
@@ -92,7 +91,7 @@ impl Index {
         self.by_pair.find(pair_hash(name, value), equal).copied()
     }
 
-    /// Whether a label list says the same as a canonical form.
+    /// Whether a label list equals a label set in canonical form.
     pub(super) fn is_same(&self, list: &[u32], canonical: &str) -> bool {
         let mut given = LabelIter::over(canonical);
         let same = list.iter().all(|id| {
@@ -116,7 +115,7 @@ impl Index {
         pairs.into_iter().find(|p| *self.names[p.name as usize].text == *name).map_or("", |p| &p.value)
     }
 
-    /// Interns a label set for a new series, the highest id so far; fills `list`.
+    /// Interns the labels of a new series and writes their pair ids to `list`. `id` must be the highest so far.
     pub(super) fn add_series(&mut self, id: u32, canonical: &str, list: &mut Vec<u32>) {
         list.clear();
         self.all.insert(id);
@@ -165,7 +164,7 @@ impl Index {
         id
     }
 
-    /// Takes series out of all postings; `pairs` are the ids of all pairs they carry.
+    /// Removes series from all postings. `pairs` must contain the ids of all their label pairs.
     pub(super) fn remove_series(&mut self, gone: &RoaringBitmap, pairs: &RoaringBitmap) {
         self.bytes -= 2 * self.all.intersection_len(gone) as usize;
         self.all -= gone;
@@ -193,13 +192,13 @@ impl Index {
         self.free.push(id);
     }
 
-    /// Whether more than three quarters of a larger index are pairs that no series has any more.
+    /// Whether the index is large and more than three quarters of its pairs are unused.
     pub(super) fn is_sparse(&self) -> bool {
         self.pairs.len() > 1024 && (self.pairs.len() - self.free.len()) * 4 < self.pairs.len()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        // A table of n ids takes 4 bytes each and one control byte, for 7/8 of its slots.
+        // Each slot takes 4 bytes and one control byte; the capacity is 7/8 of the slots.
         let table = |t: &HashTable<u32>| t.capacity() * 8 / 7 * 5;
         self.bytes
             + self.pairs.capacity() * size_of::<Pair>()
@@ -210,7 +209,7 @@ impl Index {
     }
 }
 
-/// Large tables must not carry up to their own size in slack.
+/// Grows a full list slowly, because doubling would waste too much memory in large tables.
 fn grow_by_an_eighth<T>(list: &mut Vec<T>) {
     if list.len() == list.capacity() {
         list.reserve_exact((list.len() / 8).max(4));

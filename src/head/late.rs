@@ -1,10 +1,10 @@
-//! Samples of an entry that are not newer than their series: repeated ones, and those that came out of order.
+//! Late samples of an entry: duplicates and out-of-order samples.
 //!
-//! *Invariants:* each sample gets the verdict that it would get if the samples of the entry were taken one after another, and
-//! the head then holds the same samples. A chunk in whose span some of them lie is decoded once for all of them, so an entry
-//! takes time that grows with its samples, whatever their order.
+//! *Invariants:* verdicts and stored samples are the same as if the entry's samples had been appended one by one. A
+//! chunk that overlaps late samples is decoded once for all of them, so the cost of an entry grows with its sample
+//! count, regardless of order.
 //!
-//! *Not here:* samples that are newer than their series (`append`), how late ones are held (`ooo`).
+//! *Not here:* in-order samples (`append`), storage of out-of-order samples (`ooo`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use super::window::{Windows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{Columns, SeriesId};
 
-/// Samples of one entry that wait for their verdicts.
+/// Samples that are deferred to the end of their entry.
 #[derive(Debug, Default)]
 pub struct LateSamples {
     samples: Vec<LateSample>,
-    /// Windows that some of them may open.
+    /// Windows that the deferred samples may have to open.
     unopened: Vec<i32>,
-    /// Row and verdict of those that were judged.
+    /// Row and verdict of each sample processed so far.
     verdicts: Vec<(u32, Verdict)>,
     columns: Columns,
 }
@@ -44,20 +44,20 @@ impl LateSample {
 }
 
 impl LateSamples {
-    /// Whether a window may find no room because of those that wait here.
+    /// Whether the deferred samples could bring the head to its window limit.
     pub(super) fn may_crowd(&self, windows: &Windows) -> bool {
         !self.unopened.is_empty() && !windows.has_room_for(self.unopened.len())
     }
 
-    /// Row and verdict of every sample that was kept, once they are settled.
+    /// Row and verdict of every deferred sample. Complete after [`Head::apply_late`].
     pub fn verdicts(&self) -> &[(u32, Verdict)] {
         &self.verdicts
     }
 }
 
 impl Head {
-    /// Keeps a sample until the entry ends. Whether there is room for a window depends on the order of samples: where it
-    /// could be scarce, those before are settled first.
+    /// Defers a sample to the end of the entry. Near the window limit the verdict depends on sample order, so the
+    /// earlier samples are applied first, then this one.
     pub(super) fn keep_late(&mut self, late: &mut LateSamples, window: i32, sample: LateSample) {
         if late.unopened.last() != Some(&window) && !self.windows.is_open(window) && !late.unopened.contains(&window) {
             if !self.windows.has_room_for(late.unopened.len()) {
@@ -70,7 +70,7 @@ impl Head {
         late.samples.push(sample);
     }
 
-    /// Judges the samples that were kept and takes in what is new; call it when the last sample of the entry was taken.
+    /// Decides the verdicts of the deferred samples and stores the new ones. Call it after the entry's last sample.
     pub fn settle(&mut self, late: &mut LateSamples) {
         late.samples.sort_by_key(|late| (late.slot, late.sample.t));
         for samples in late.samples.chunk_by_mut(|a, b| a.slot == b.slot) {
@@ -87,7 +87,7 @@ impl Head {
         late.unopened.clear();
     }
 
-    /// Those of some timestamps at which a series has no sample, but newer ones.
+    /// Returns the `times` that would be out of order: the series has no sample there, but has a newer one.
     pub fn out_of_order(&self, id: SeriesId, times: impl Iterator<Item = i64>) -> HashSet<i64> {
         let Some(series) = self.series_by_id(id.0) else { return HashSet::new() };
         let late = times.filter(|t| *t <= series.floats.last_t());
@@ -99,7 +99,7 @@ impl Head {
         samples.into_iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| late.sample.t).collect()
     }
 
-    /// Settles a single sample.
+    /// Applies a single deferred sample and returns its verdict.
     #[cold]
     pub(super) fn settle_one(&mut self, mut late: LateSamples) -> Verdict {
         self.settle(&mut late);
@@ -108,7 +108,7 @@ impl Head {
 }
 
 impl Series {
-    /// Judges those of `samples`, which ascend, at whose time the series holds a sample.
+    /// Marks samples whose timestamp the series already holds as duplicates or conflicts. `samples` must be sorted.
     fn find_held(&self, samples: &mut [LateSample], columns: &mut Columns) {
         let newest = samples.last().map_or(i64::MIN, |late| late.sample.t);
         let open_from = self.floats.first_t().filter(|_| !self.floats.is_empty());
@@ -119,7 +119,7 @@ impl Series {
             let to = samples.partition_point(|late| late.sample.t <= chunk.last_t());
             let some = &mut samples[from..to.max(from)];
             columns.clear();
-            // Chunks in memory were packed here or checked when restored.
+            // Decoding should not fail: chunks in memory were encoded here or verified on restore.
             let Some(last) = some.last().map(|late| late.sample.t) else { continue };
             if chunk.decode_until(last, columns).is_err() {
                 continue;
@@ -142,7 +142,7 @@ impl Series {
         }
     }
 
-    /// Takes in those of `samples` that the series does not hold.
+    /// Inserts the samples that the series does not hold yet.
     fn take_late(&mut self, samples: &mut [LateSample], windows: &mut Windows, columns: &mut Columns) {
         for samples in samples.chunk_by_mut(|a, b| window_of(a.sample.t) == window_of(b.sample.t)) {
             let Some(window) = window_of(samples[0].sample.t) else { continue };
@@ -172,15 +172,15 @@ impl Series {
         }
     }
 
-    /// How many finished samples are in chunks in whose span late ones lie.
+    /// Number of samples in the sealed chunks that overlap the buffer.
     fn packed_between(&self, buffer: &OooBuffer) -> usize {
         let (range, generation) = (buffer.range(), buffer.generation);
         let between = self.sealed.iter().filter(|sealed| sealed.lies_between(range, generation));
         between.map(|sealed| sealed.chunk.len()).sum()
     }
 
-    /// Packs late samples together with the finished chunks in whose span they lie. So finished chunks hardly overlap, however
-    /// many late samples come: readers and [`Series::find_held`] decode few of them.
+    /// Re-encodes late samples together with the sealed chunks they overlap. Sealed chunks therefore rarely overlap
+    /// each other, however many late samples arrive, and readers and [`Series::mark_stored`] decode few of them.
     fn pack_late(&mut self, mut buffer: OooBuffer, columns: &mut Columns) {
         let (range, generation) = (buffer.range(), buffer.generation);
         self.sealed.retain(|sealed| {
@@ -196,7 +196,7 @@ impl Series {
     }
 }
 
-/// Judges samples, which ascend, whose time another one of the same entry has: the first counts.
+/// Marks samples that repeat a timestamp within the entry; the first one wins. `samples` must be sorted.
 fn judge_repeated(samples: &mut [LateSample]) {
     let mut first = 0;
     for n in 1..samples.len() {
@@ -208,7 +208,7 @@ fn judge_repeated(samples: &mut [LateSample]) {
     }
 }
 
-/// The verdict on a sample at whose time another one is held.
+/// The verdict for a sample whose timestamp is already stored.
 pub(super) fn repeated(held: &Value, value: &Value) -> Verdict {
     let same = match (held, value) {
         (Value::Float(a), Value::Float(b)) => a.to_bits() == b.to_bits(),

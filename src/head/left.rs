@@ -1,11 +1,11 @@
-//! Series that left the head with a flush while they were being written, by hash and the minute of their last sample.
+//! Series that a flush retired while they were being written, by hash and by the minute of their last sample.
 //!
-//! *Invariants:* the hashes of a minute are in order whenever they are searched. A series takes five bytes, as after a rollout there
-//! are as many of them as in the head: of a million others one in a million is taken for one that left.
+//! *Invariants:* the hashes of a minute are sorted whenever they are searched. A series takes only five bytes, because
+//! after a rollout there are as many retired series as live ones. With a million series, about one lookup in a million
+//! is a false positive.
 //!
 //! *Not here:* how long they are kept (`activity`).
 
-/// The series that left.
 #[derive(Debug, Default)]
 pub(super) struct Left {
     minutes: Vec<Minute>,
@@ -13,17 +13,17 @@ pub(super) struct Left {
 
 #[derive(Debug)]
 struct Minute {
-    /// Of the last sample.
+    /// Minute of the last sample.
     seen: u16,
     hashes: Vec<Key>,
-    /// How many of them did not come back.
+    /// Number of these series that have not returned.
     away: u64,
 }
 
-/// The upper 39 bits of a hash, and [`BACK`].
+/// The upper 39 bits of a hash, and the [`RETURNED`] flag.
 type Key = [u8; 5];
 
-/// Set in the last byte once a series came back.
+/// Set in the last byte once a series has returned to the head.
 const BACK: u8 = 1;
 
 fn key(hash: u64) -> Key {
@@ -32,15 +32,15 @@ fn key(hash: u64) -> Key {
 }
 
 impl Minute {
-    /// Where a series is that has not come back.
+    /// Index of a series that has not returned.
     fn find(&self, hash: u64) -> Option<usize> {
-        // The mark sorts last: of a series that left twice the one that is away is found.
+        // Flagged keys sort last, so for a series that was retired twice this finds the unflagged key.
         self.hashes.binary_search(&key(hash)).ok()
     }
 }
 
 impl Left {
-    /// Adds a series; [`Left::settle`] has to follow before the next search.
+    /// Adds a series. Call [`RetiredSeries::sort`] before the next search.
     pub(super) fn add(&mut self, hash: u64, seen: u16) {
         let at = self.minutes.iter().position(|minute| minute.seen == seen).unwrap_or_else(|| {
             self.minutes.push(Minute { seen, hashes: Vec::new(), away: 0 });
@@ -50,16 +50,15 @@ impl Left {
         self.minutes[at].away += 1;
     }
 
-    /// Puts what was added in order.
     pub(super) fn settle(&mut self) {
         for minute in &mut self.minutes {
-            // Mostly in order already, which this sort makes use of.
+            // The stable sort is fast on mostly sorted input.
             minute.hashes.sort();
             minute.hashes.shrink_to_fit();
         }
     }
 
-    /// Notes that a series came back, if it is one of these.
+    /// Marks a series as returned, if it is in the set.
     pub(super) fn remove(&mut self, hash: u64) {
         let found = self.minutes.iter_mut().find_map(|minute| minute.find(hash).map(|at| (minute, at)));
         if let Some((minute, at)) = found {
@@ -72,12 +71,12 @@ impl Left {
         self.minutes.iter().any(|minute| minute.find(hash).is_some())
     }
 
-    /// Forgets the series whose last sample is too long ago.
+    /// Drops the series whose last sample is too old.
     pub(super) fn keep(&mut self, is_recent: impl Fn(u16) -> bool) {
         self.minutes.retain(|minute| is_recent(minute.seen) && minute.away > 0);
     }
 
-    /// Series that did not come back.
+    /// Number of series that have not returned.
     pub(super) fn len(&self) -> u64 {
         self.minutes.iter().map(|minute| minute.away).sum()
     }

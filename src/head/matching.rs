@@ -1,8 +1,8 @@
-//! Finds the series that fulfil matchers.
+//! Evaluates label matchers against the index.
 //!
-//! *Invariants:* an absent label is matched as `""`. Known values come first, then whatever must be scanned.
+//! *Invariants:* an absent label is matched as `""`. Matchers with literal values run before matchers that need a scan.
 //!
-//! *Not here:* what is read of the series (`select`, `part`), which range they have samples in (`select`).
+//! *Not here:* reading the series (`select`, `part`), filtering by time range (`select`).
 
 use std::convert::Infallible;
 
@@ -14,22 +14,21 @@ use super::postings::Postings;
 use super::reader::{HeadReader, PIECE, VALUE_WORK};
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
-/// Below this many candidates per label value, looking at each candidate beats looking at each value.
+/// Below this many candidates per label value, scanning the candidates is faster than scanning the values.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
-/// Most listed values that are looked up in one piece.
+/// Maximum number of literal values looked up in one slice of a read.
 const LISTED: usize = 256;
 
-/// A matcher and the only values that fulfil it.
+/// A matcher and the complete list of values it matches.
 type Listed<'m> = (&'m Matcher, Vec<&'m str>);
 
-/// What never fails.
 pub(super) fn sure<T>(outcome: Result<T, Infallible>) -> T {
     outcome.unwrap_or_else(|never| match never {})
 }
 
 impl HeadReader<'_> {
-    /// Ids of the series that fulfil all matchers.
+    /// Ids of the series that match all matchers.
     pub(super) fn matching(&mut self, matchers: &[Matcher]) -> RoaringBitmap {
         if self.lacks_metric(matchers) {
             return RoaringBitmap::new();
@@ -54,7 +53,7 @@ impl HeadReader<'_> {
             }
             ids &= self.with_any(m, &values);
         }
-        // What removes single values is cheap; what scans comes last and sees the fewest candidates.
+        // `!=` is cheap, so it runs first and leaves fewer candidates for the scans.
         scans.sort_by_key(|m| m.op != MatchOp::NotEqual);
         for m in scans {
             if ids.is_empty() {
@@ -65,14 +64,14 @@ impl HeadReader<'_> {
         ids
     }
 
-    /// Whether there is no series of the metric that is asked for: so it is with most shards of small tenants, and most rules.
+    /// Whether the requested metric has no series here. This is the common case for small tenants and for rules.
     fn lacks_metric(&self, matchers: &[Matcher]) -> bool {
         let is_name = |m: &&Matcher| m.op == MatchOp::Equal && *m.name == *METRIC_NAME && !m.value.is_empty();
         let Some(metric) = matchers.iter().find(is_name) else { return false };
         self.now().is_none_or(|(_, tenant)| tenant.index.find(METRIC_NAME, &metric.value).is_none())
     }
 
-    /// Series with any of many values.
+    /// Series that have any value from a long list.
     fn with_any(&mut self, m: &Matcher, values: &[&str]) -> RoaringBitmap {
         let mut ids = RoaringBitmap::new();
         for some in values.chunks(LISTED) {
@@ -84,7 +83,7 @@ impl HeadReader<'_> {
         ids
     }
 
-    /// Keeps the series that fulfil a matcher without a list of values.
+    /// Filters `ids` by a matcher that has no list of literal values.
     fn scan(&mut self, m: &Matcher, ids: &mut RoaringBitmap) {
         let is_fulfilled_without = m.matches_empty();
         let Some((_, tenant)) = self.now() else { return ids.clear() };
@@ -109,7 +108,7 @@ impl HeadReader<'_> {
         }
     }
 
-    /// Those of the series that fulfil a matcher, looking at each series.
+    /// Returns the `ids` that match, by scanning the series.
     fn fulfilling(&mut self, m: &Matcher, ids: &RoaringBitmap) -> RoaringBitmap {
         let mut kept = RoaringBitmap::new();
         sure(self.each_series(ids, |head, tenant, series| {
@@ -122,9 +121,9 @@ impl HeadReader<'_> {
         kept
     }
 
-    /// Series with a value that fulfils a matcher (or does not), looking at each value.
+    /// Returns the series whose value matches (or does not, if `matched` is false), by scanning the values.
     fn with_values(&mut self, m: &Matcher, fulfilling: bool) -> RoaringBitmap {
-        // Next place, end of the list when this began (what came later is in none of the series looked for), series.
+        // Next index, list length at the start (no candidate has a value added later), series found.
         type Found = (usize, usize, RoaringBitmap);
         let (.., found) = sure(self.each_place(Found::default, |tenant, (next, end, found)| {
             let Some(name) = tenant.index.name(&m.name) else { return Ok(false) };

@@ -1,9 +1,9 @@
-//! What sources say about metric families.
+//! Metadata of metric families: type, help and unit.
 //!
-//! *Invariants:* at most [`HeadOptions::metadata_metrics`](super::HeadOptions) metrics, each with a few distinct rows,
-//! the oldest giving way.
+//! *Invariants:* at most [`HeadOptions::metadata_metrics`](super::HeadOptions) metrics are stored, each with a few
+//! distinct rows. A metric's oldest row is evicted first.
 //!
-//! *Not here:* where it comes from (`ingest`).
+//! *Not here:* receiving metadata (`ingest`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -28,7 +28,7 @@ fn row_bytes(row: &MetadataRow) -> usize {
 }
 
 impl Metadata {
-    /// Notes a row; `false` when it is refused because there are `max` metrics already.
+    /// Stores a row. Returns `false` if its metric is new and there are already `max` metrics.
     pub(super) fn put(&mut self, row: MetadataRow, max: usize) -> bool {
         if !self.rows.contains_key(&row.metric) {
             if self.rows.len() >= max {
@@ -52,7 +52,7 @@ impl Metadata {
         self.rows.get(metric).map_or(&[], Vec::as_slice)
     }
 
-    /// Metrics behind one, or from the first on.
+    /// Metrics that sort after `metric`, or all metrics for `None`.
     fn after(&self, metric: Option<&str>) -> impl Iterator<Item = (&Arc<str>, &Vec<MetadataRow>)> {
         let begin = metric.map_or(Bound::Unbounded, Bound::Excluded);
         self.rows.range::<str, _>((begin, Bound::Unbounded))
@@ -68,7 +68,7 @@ impl Metadata {
 }
 
 impl HeadReader<'_> {
-    /// Hands the metadata of one metric, or of all in order of their names, to `each`, which may end it with an error.
+    /// Calls `each` with the metadata of one metric, or of all metrics in name order. An error from `each` aborts.
     pub fn metadata<E>(
         &mut self,
         metric: Option<&str>,
@@ -96,7 +96,7 @@ impl HeadReader<'_> {
 }
 
 impl Head {
-    /// Metadata of a tenant: of one metric, or of all in order of their names.
+    /// A tenant's metadata for one metric, or for all metrics in name order.
     pub fn metadata(&self, tenant: &TenantId, metric: Option<&str>) -> Vec<MetadataRow> {
         let mut rows = Vec::new();
         let add = |row: &MetadataRow| {

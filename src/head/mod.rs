@@ -1,12 +1,27 @@
 //! One shard's recent samples of all tenants, in memory.
 //!
-//! *Invariants:* the state and every verdict depend on the sequence of calls alone (no clock, no randomness), so that
-//! replicas that apply the same log hold the same head. Series ids ascend and are never given twice. A chunk belongs to
-//! one generation of one window and never spans windows. No open chunk belongs to a closed generation.
+//! *Terms:*
+//! - *generation*: the samples a window receives between opening and closing. Later samples open the next generation.
+//! - *verdict*: the result of appending one sample.
+//! - *sealed chunk*: an immutable chunk that readers can share. A series also has at most one *open* chunk.
+//! - *retire*: remove a series that has no samples left after a flush.
+//! - *part*: an extract of a head, sent to another node for a query.
 //!
-//! *Not here:* the log and who calls in which order (`ingest::shard`), writing blocks (`block`, `ingest::flush`),
-//! locking (the owner puts a `RwLock` around the head; `reader` reads it in short pieces, between which a writer goes first,
-//! and what is handed out is read outside of the lock).
+//! *Flow:*
+//! 1. `append` and `late` store the samples of committed entries.
+//! 2. `matching`, `select` and `part` serve queries.
+//! 3. `flush` closes a window, exports it and drops it.
+//! 4. `snapshot` and `restore` save and load the head.
+//!
+//! *Invariants:*
+//! - The state and every verdict depend only on the sequence of calls (no clock, no randomness), so replicas that apply
+//!   the same log hold the same head.
+//! - Series ids ascend and are never reused.
+//! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
+//!
+//! *Not here:* the log and the order of calls (`ingest::shard`), writing blocks (`block`, `ingest::flush`), locking.
+//! The owner wraps the head in a `RwLock`; `reader` yields to writers between short slices of work, and results are
+//! decoded outside the lock.
 #![doc = ""]
 #![doc = include_str!("format.md")]
 

@@ -1,9 +1,10 @@
-//! Samples of one series that came later than a newer one, for one generation of one window.
+//! Buffers the out-of-order samples of one series, for one generation of one window.
 //!
-//! *Invariants:* sorted by timestamp, no timestamp twice. They are packed once they are [`FULL`], or a quarter of the finished
-//! samples between which they lie: then each is packed anew only a few times, however many come.
+//! *Invariants:* samples are sorted and their timestamps unique. They are packed once there are at least
+//! [`MIN_PACK_SAMPLES`] and a quarter as many as in the sealed chunks they overlap. Each sample is therefore re-encoded
+//! only a few times, however many arrive.
 //!
-//! *Not here:* judging them (`late`), merging on read (`chunk::iter`).
+//! *Not here:* verdicts (`late`), merging on read (`chunk::iter`).
 
 use std::sync::Arc;
 
@@ -11,11 +12,11 @@ use super::append::{FULL_BYTES, FULL_SAMPLES};
 use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 
-/// Least samples that are packed.
+/// Packing is considered each time the buffer grows by this many samples.
 const FULL: usize = 96;
-/// Most samples that wait to be packed.
+/// From this size on, the buffer is packed regardless of the chunks it overlaps.
 const MOST: usize = 4096;
-/// Of the finished samples between which they lie, the part at which late ones are packed.
+/// The buffer is packed when the sealed chunks it overlaps hold at most this many times its samples.
 const SHARE: usize = 4;
 
 #[derive(Debug, Clone)]
@@ -49,7 +50,7 @@ impl OooBuffer {
         self.samples.len()
     }
 
-    /// Adds samples at whose times there are none yet.
+    /// Adds samples whose timestamps are not in the buffer yet.
     pub(super) fn extend(&mut self, samples: impl Iterator<Item = Sample>) {
         let before = self.samples.len();
         for sample in samples {
@@ -63,7 +64,7 @@ impl OooBuffer {
         }
     }
 
-    /// Adds all samples of a decoded chunk, whatever their times; [`Self::sort`] restores the order.
+    /// Adds all samples of a decoded chunk without sorting. Call [`Self::sort`] afterwards.
     pub(super) fn add(&mut self, columns: &Columns) {
         each_sample(columns, |sample| self.push(sample));
     }
@@ -79,8 +80,8 @@ impl OooBuffer {
         self.samples.sort_by_key(|sample| sample.t);
     }
 
-    /// Whether the samples are to be packed, now that there are more than `before`; `between` counts the finished ones
-    /// between which they lie, which takes a while.
+    /// Whether to pack the buffer now that it has grown from `before` samples. `overlapping` counts the samples in
+    /// overlapping sealed chunks, which is slow.
     pub(super) fn is_due(&self, before: usize, between: impl FnOnce() -> usize) -> bool {
         let now = self.samples.len();
         now / FULL > before / FULL && (now >= MOST || now * SHARE >= between())
@@ -97,7 +98,7 @@ impl OooBuffer {
         Some(&self.samples[at].value)
     }
 
-    /// The samples as chunks: those of floats, and those of histograms.
+    /// Encodes the samples into chunks, with floats and histograms in separate ones.
     pub(super) fn pack(&self) -> Vec<Chunk> {
         let mut out = Vec::new();
         let (mut floats, mut float_starts) = (FloatEncoder::default(), StartRuns::default());
@@ -136,7 +137,7 @@ impl OooBuffer {
     }
 }
 
-/// Tells each sample of a decoded chunk.
+/// Calls `visit` with each sample of a decoded chunk.
 pub(super) fn each_sample(columns: &Columns, mut tell: impl FnMut(Sample)) {
     let mut histograms = columns.histograms.iter().peekable();
     for (i, (t, v)) in columns.timestamps.iter().zip(&columns.values).enumerate() {
@@ -148,7 +149,7 @@ pub(super) fn each_sample(columns: &Columns, mut tell: impl FnMut(Sample)) {
     }
 }
 
-/// Counter hints of a decoded chunk say where the sample stood in it, which does not concern the next chunk.
+/// Clears a `NotReset` hint, which is only valid for the sample's position in the chunk it was decoded from.
 fn forget_hint(h: &Arc<Histogram>) -> Arc<Histogram> {
     if h.reset_hint != ResetHint::NotReset {
         return Arc::clone(h);

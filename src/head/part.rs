@@ -1,8 +1,8 @@
-//! A part of a head: what another node needs of it to answer as the whole head would.
+//! A head part: the extract of a head that another node needs for one read.
 //!
-//! *Invariants:* a part is a head. Asked what it was cut for, without any matchers or with the same ones, it answers as
-//! the head it was cut from: the same series in the same order, with the very chunks that the whole head would hand out.
-//! Cutting copies labels and open chunks only; finished chunks are shared.
+//! *Invariants:* a part decodes into a head. The read it was extracted for, with the same matchers or none, returns the
+//! same series, order and chunks as on the original head. Extracting copies only labels and open chunks; sealed chunks
+//! are shared.
 //!
 //! *Not here:* sending it, and how far the shard was flushed (`query`).
 
@@ -22,39 +22,39 @@ use crate::chunk::Chunk;
 use crate::chunk::bits::push_varint;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
-/// Bytes at which a section, and a piece of sections, is full.
+/// Size at which a section, or a frame of sections, is full.
 const FULL_BYTES: usize = 128 << 10;
 
-/// What a part is cut for.
+/// The read that a part is extracted for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Want<'a> {
     /// [`HeadReader::select`].
     Samples,
     /// [`HeadReader::series_labels`].
     Labels,
-    /// [`HeadReader::label_names`]: of the series only as many as carry all names.
+    /// [`HeadReader::label_names`]: only enough series to cover all names.
     Names,
-    /// [`HeadReader::label_values`] of this label: of the series only as many as carry all values.
+    /// [`HeadReader::label_values`] of this label: only enough series to cover all values.
     Values(&'a str),
     /// [`HeadReader::exemplars`].
     Exemplars,
-    /// [`HeadReader::label_pairs`], [`HeadReader::chunks`], [`Head::windows`], whatever the range. Without matchers
-    /// [`Head::tenant_stats`], too.
+    /// [`HeadReader::label_pairs`], [`HeadReader::chunks`] and [`Head::windows`]; ignores the range. Without matchers,
+    /// also [`Head::tenant_stats`].
     Counts,
-    /// [`HeadReader::metadata`] of this metric, or of all; whatever matchers and range.
+    /// [`HeadReader::metadata`] of this metric or of all metrics; ignores matchers and range.
     Metadata(Option<&'a str>),
-    /// Whether the tenant is known, and its newest timestamp; nothing else.
+    /// Only whether the tenant exists, and its newest timestamp.
     Tenant,
 }
 
-/// A part, independent of the live head.
+/// An extract of a head, independent of the live one.
 #[derive(Debug)]
 pub struct HeadPart {
     sections: Vec<Section>,
 }
 
 impl HeadPart {
-    /// Its bytes for a [`PartReader`], in pieces of less than 256 KiB (unless one series takes more).
+    /// Encodes the part for a [`PartReader`], in frames of less than 256 KiB (unless a single series is larger).
     pub fn into_pieces(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
         let mut sections = self.sections.into_iter();
         let mut first = true;
@@ -75,8 +75,8 @@ impl HeadPart {
 }
 
 impl HeadReader<'_> {
-    /// Cuts out what `want` needs of the series that fulfil all matchers within the range. `admit` is told the bytes of each
-    /// series, exemplar and metadata row, and ends it with an error.
+    /// Extracts the data that `kind` needs from the matching series within the range. `admit` receives the size in
+    /// bytes of each series, exemplar and metadata row, and can abort with an error.
     pub fn part<E>(
         &mut self,
         want: Want<'_>,
@@ -113,7 +113,7 @@ impl HeadReader<'_> {
             Want::Metadata(metric) => return self.metadata(metric, |row| cut.metadata(row)),
             Want::Exemplars => {
                 let ids = self.matching(matchers);
-                // There are few: see `HeadOptions`.
+                // No need to pause: `HeadOptions` limits the number of exemplars.
                 return self.now().map_or(Ok(()), |(head, tenant)| cut.exemplars(head, tenant, &ids, range));
             }
             Want::Samples => {
@@ -140,9 +140,9 @@ impl HeadReader<'_> {
         self.each_series(&ids, |head, tenant, series| cut.series(head, tenant, series, &[]).map(|()| SERIES_WORK))
     }
 
-    /// Of some series as many as carry all names that they carry.
+    /// A subset of `ids` that covers all their label names.
     fn with_all_names(&mut self, ids: &RoaringBitmap) -> RoaringBitmap {
-        // Places of a name and of its next value.
+        // Index of the name, index of its next value, series found.
         type Found = (usize, usize, RoaringBitmap);
         let (.., found) = sure(self.each_place(Found::default, |tenant, (name_at, next, found)| {
             let [name] = tenant.index.names_from(*name_at, 1) else { return Ok(false) };
@@ -158,7 +158,7 @@ impl HeadReader<'_> {
         found
     }
 
-    /// Of some series as many as carry all values of a label that they carry.
+    /// A subset of `ids` that covers all their values of one label.
     fn with_all_values(&mut self, ids: &RoaringBitmap, name: &str) -> RoaringBitmap {
         let (_, found) = sure(self.each_place(<(usize, RoaringBitmap)>::default, |tenant, (next, found)| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
@@ -173,7 +173,7 @@ impl HeadReader<'_> {
 
 /// The first section.
 fn part_section(head: &Head, series: u32, want: Want<'_>) -> Section {
-    // Windows say what a head covers. A part covers what it was cut for: without windows it has no doubt.
+    // A part is already filtered by range. Without windows, readers do not filter it again.
     let windows = if want == Want::Counts { head.windows.list() } else { &[] };
     let mut section = Section::new(Tag::Head);
     let out = &mut section.fixed;
@@ -186,18 +186,17 @@ fn part_section(head: &Head, series: u32, want: Want<'_>) -> Section {
     section
 }
 
-/// A part that is being cut.
 struct Cut<A> {
     admit: A,
-    /// Series so far.
+    /// Number of series added so far.
     series: u32,
     sections: Vec<Section>,
-    /// Labels of the series at hand.
+    /// Scratch buffer for the labels of the current series.
     text: String,
 }
 
 impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
-    /// The section that takes the next item.
+    /// Returns the section for the next item, starting a new one if necessary.
     fn open(&mut self, tag: Tag) -> &mut Section {
         if self.sections.last().is_none_or(|last| last.tag() != tag || last.len() >= FULL_BYTES) {
             self.sections.push(Section::list(tag));
@@ -206,7 +205,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
         &mut self.sections[last]
     }
 
-    /// Adds a series with the chunks that a selection of it hands out, as finished ones and in their order.
+    /// Adds a series with its selected chunks, in order and all as sealed chunks.
     fn series(&mut self, head: &Head, tenant: &Tenant, series: &Series, chunks: &[Chunk]) -> Result<(), E> {
         let mut text = std::mem::take(&mut self.text);
         text.clear();
@@ -222,7 +221,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
             push_varint(&mut section.fixed, 0);
             section.splice(chunk);
         }
-        // Neither an open chunk nor late samples: those are among the chunks.
+        // No open chunk and no out-of-order buffers: their samples are in the chunks above.
         section.fixed.extend_from_slice(&[0, 0]);
         self.text = text;
         Ok(())
@@ -254,10 +253,10 @@ impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
     }
 }
 
-/// Puts a part together from its pieces, as they come.
+/// Decodes a part from its frames as they arrive.
 pub struct PartReader {
     restorer: Restorer,
-    /// Sections so far.
+    /// Number of sections read so far.
     sections: usize,
     ended: bool,
     buf: Vec<u8>,
@@ -265,13 +264,13 @@ pub struct PartReader {
 
 impl Default for PartReader {
     fn default() -> Self {
-        // Nothing looks a series of a part up by its labels, which is what a seed is for.
+        // The seed only matters for lookups by label set, which are never made on a part.
         Self { restorer: Restorer::new(0, true), sections: 0, ended: false, buf: Vec::new() }
     }
 }
 
 impl PartReader {
-    /// Takes the next piece in. Any bytes end in a head or in an error; memory is bounded by the length of what is read.
+    /// Decodes the next frame. Never panics on malformed input; memory use is bounded by the input length.
     pub fn read(&mut self, piece: &[u8]) -> Result<(), RestoreError> {
         let mut piece = piece;
         if self.sections == 0 {
@@ -284,7 +283,7 @@ impl PartReader {
         while !piece.is_empty() {
             let section = self.sections;
             if self.ended {
-                return Err(RestoreError::Malformed { section, what: "it comes after the end" });
+                return Err(RestoreError::Malformed { section, what: "data after the end section" });
             }
             let tag = read_section(&mut piece, section, &mut self.buf)?;
             self.ended = self.restorer.section(section, tag, &self.buf)?;
@@ -293,12 +292,11 @@ impl PartReader {
         Ok(())
     }
 
-    /// Heap bytes held.
     pub fn bytes(&self) -> usize {
         self.restorer.head.bytes() + self.buf.capacity()
     }
 
-    /// The part, once its end was read.
+    /// Returns the part as a head, or `None` if its end section is missing.
     pub fn finish(self) -> Option<Head> {
         self.ended.then_some(self.restorer.head)
     }

@@ -1,12 +1,12 @@
-//! The series that carry one label value.
+//! Postings: the series that have one label pair.
 //!
-//! *Invariants:* ids are unique; small sets live inside the entry, larger ones in a bitmap.
+//! *Invariants:* ids are unique. Small sets are stored inline, larger ones in a bitmap.
 //!
-//! *Not here:* which label value it is (`index`).
+//! *Not here:* the label pair itself (`index`).
 
 use roaring::RoaringBitmap;
 
-/// Ids held without heap.
+/// Number of ids stored without a heap allocation.
 const INLINE: usize = 3;
 
 /// A set of series ids, ascending.
@@ -14,7 +14,7 @@ const INLINE: usize = 3;
 pub(super) enum Postings {
     /// The first `len` of `ids`.
     Inline { len: u8, ids: [u32; INLINE] },
-    /// More than that.
+    /// More than [`INLINE`] ids.
     Bitmap(Box<RoaringBitmap>),
 }
 
@@ -25,7 +25,7 @@ impl Default for Postings {
 }
 
 impl Postings {
-    /// Adds the highest id so far; heap bytes by which it grew (estimated).
+    /// Adds an id, which must be the highest so far. Returns the estimated growth in heap bytes.
     pub(super) fn push(&mut self, id: u32) -> usize {
         match self {
             Self::Inline { len, ids } if usize::from(*len) < INLINE => {
@@ -46,7 +46,7 @@ impl Postings {
         }
     }
 
-    /// Removes ids; heap bytes given back (estimated as in [`Postings::push`]).
+    /// Removes ids and returns the heap bytes freed, estimated as in [`Postings::push`].
     pub(super) fn remove_all(&mut self, gone: &RoaringBitmap) -> usize {
         match self {
             Self::Inline { len, ids } => {
@@ -95,7 +95,6 @@ impl Postings {
         }
     }
 
-    /// A copy as a bitmap.
     pub(super) fn to_bitmap(&self) -> RoaringBitmap {
         match self {
             Self::Inline { .. } => self.inline().iter().copied().collect(),
@@ -162,5 +161,5 @@ impl Postings {
     }
 }
 
-/// Heap bytes of a bitmap around its ids: itself, one container, its allocations.
+/// Fixed heap overhead of a bitmap: the struct, one container and their allocations.
 const BITMAP_BYTES: usize = 96;

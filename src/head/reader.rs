@@ -1,11 +1,18 @@
-//! Reads one tenant's part of a head that is shared, in short pieces: a writer that waits goes first in between.
+//! Reads one tenant's data from a shared head, yielding to writers at short intervals.
 //!
-//! *Invariants:* a piece takes about a millisecond at most, however slow a regular expression is and however many series
-//! are selected. Everything that was in the head when a read began is found, unless a flush took it out meanwhile: then
-//! it is in a block, which the head's owner says once the read is over. Nothing is found that came later in another place
-//! of a list: whoever counts places begins again when they move.
+//! *Terms:* a *slice* is the work a reader does between two pauses.
 //!
-//! *Not here:* the lock (its owner implements [`SharedHead`]), what is read (`matching`, `select`, `part`).
+//! *Flow:* do one slice of work, pause for any waiting writer, look up the tenant again, and continue.
+//!
+//! *Invariants:*
+//! - A slice takes about a millisecond at most, however slow a regular expression is and however many series are
+//!   selected.
+//! - A read finds everything that was in the head when it began, unless a flush removed it meanwhile. That data is then
+//!   in a block, which the head's owner reports after the read.
+//! - A scan by list position restarts when positions change, so it never mistakes a newer item for the one that was
+//!   there.
+//!
+//! *Not here:* the lock (its owner implements [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
 
 use std::sync::Arc;
 
@@ -15,28 +22,27 @@ use super::core::{Head, Tenant};
 use super::series::Series;
 use crate::model::TenantId;
 
-/// Work after which a writer may go first. The unit is a byte that a slow regular expression looks at: up to 0.4 µs.
+/// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
 pub(super) const PIECE: usize = 4096;
 
-/// Work of copying what a head holds of a series.
+/// Cost of copying one series out of the head.
 pub(super) const SERIES_WORK: usize = 32;
 
-/// Entries of a list in a piece. One with fewer is the last: a list that grows meanwhile has an end all the same.
+/// List items per slice. A slice with fewer items is the last, so a scan ends even if the list keeps growing.
 pub(super) const ENTRIES: usize = PIECE / SERIES_WORK;
 
-/// Work of looking at a label value, besides its bytes.
+/// Cost of examining a label value, in addition to its bytes.
 pub(super) const VALUE_WORK: usize = 4;
 
-/// A head that may change between two looks at it.
+/// A head that may change whenever its reader pauses.
 pub trait SharedHead {
-    /// The head as it is now.
     fn head(&self) -> &Head;
 
-    /// Lets a waiting writer go first.
+    /// Yields to a waiting writer.
     fn pause(&mut self);
 }
 
-/// A head that nobody changes.
+/// A borrowed head cannot change, so pausing does nothing.
 impl SharedHead for &Head {
     fn head(&self) -> &Head {
         self
@@ -45,38 +51,36 @@ impl SharedHead for &Head {
     fn pause(&mut self) {}
 }
 
-/// Reads a tenant's part of a head.
+/// Reads one tenant's data from a head.
 pub struct HeadReader<'a> {
     shared: &'a mut dyn SharedHead,
     tenant: &'a TenantId,
 }
 
-/// The places of label names and values changed during a read.
+/// The positions of label names and values changed during a read.
 pub(super) struct Moved;
 
 impl<'a> HeadReader<'a> {
-    /// Reads what `shared` holds of a tenant.
     pub fn new(shared: &'a mut dyn SharedHead, tenant: &'a TenantId) -> Self {
         Self { shared, tenant }
     }
 
-    /// The head as it is now.
     pub fn head(&self) -> &Head {
         self.shared.head()
     }
 
-    /// Head and tenant as they are now; `None` if the tenant was never written.
+    /// The current state of head and tenant; `None` if the tenant was never written to.
     pub(super) fn now(&self) -> Option<(&Head, &Tenant)> {
         let head = self.shared.head();
         head.tenant(self.tenant).map(|n| (head, &head.tenants[n.0 as usize]))
     }
 
-    /// Lets a waiting writer go first; costs next to nothing when there is none.
+    /// Yields to a waiting writer. Nearly free when there is none.
     pub fn pause(&mut self) {
         self.shared.pause();
     }
 
-    /// Hands the series with these ids to `each`, which answers how much work that was. Those that are gone are left out.
+    /// Calls `each` for the series with these ids, skipping retired ones. `each` returns the amount of work it did.
     pub(super) fn each_series<E>(
         &mut self,
         ids: &RoaringBitmap,
@@ -97,8 +101,8 @@ impl<'a> HeadReader<'a> {
         }
     }
 
-    /// Goes through lists of the tenant's index. `piece` goes on from where `found` says it was, and answers whether there
-    /// is more. When places in the lists moved it begins again with `nothing`.
+    /// Scans lists of the tenant's index. `step` does one slice of work, resuming from its state, and returns whether
+    /// more remains. If list positions change, the scan restarts with a new state from `init`.
     pub(super) fn each_place<T, E>(
         &mut self,
         nothing: impl Fn() -> T,
@@ -128,7 +132,7 @@ mod tests {
     use crate::model::time::WINDOW_MS;
     use crate::model::{Labels, MatchOp, Matcher, TimeRange};
 
-    /// A head to which something happens whenever a read lets writers go first.
+    /// A head that is modified whenever a read pauses.
     struct Busy<F> {
         head: Head,
         pauses: usize,
@@ -146,7 +150,7 @@ mod tests {
         }
     }
 
-    /// Label values that take a while to look at.
+    /// A long label value that is slow to match.
     fn value(n: usize) -> String {
         format!("{n:05}{}", "x".repeat(200))
     }
@@ -160,7 +164,7 @@ mod tests {
         }
     }
 
-    /// Series of which every other one has samples in the first window only, which is closed.
+    /// A head whose first window is closed. Every second series has samples only in that window.
     fn filled(series: usize) -> Head {
         let mut head = Head::new(HeadOptions::default(), 0);
         for n in 0..series {
@@ -170,7 +174,7 @@ mod tests {
         head
     }
 
-    /// Matchers that are answered by looking at values, at series, and at a long list.
+    /// Matchers that exercise the value scan, the series scan and long literal lists.
     fn matchers() -> [Vec<Matcher>; 4] {
         let regex = |pattern: &str| Matcher::new("v", MatchOp::Regex, pattern).unwrap();
         let list = (0..600).map(value).collect::<Vec<_>>().join("|");
@@ -194,7 +198,7 @@ mod tests {
     #[test]
     fn what_stays_is_found_once_while_series_come_and_go() {
         let (tenant, all) = (TenantId::anonymous(), TimeRange::all());
-        // Half of the series leave at some time, which moves the others in all lists; new ones take their places.
+        // A flush retires half of the series, which moves the others in all lists. New series reuse the positions.
         let busy = |at: usize| Busy {
             head: filled(600),
             pauses: 0,

@@ -1,7 +1,7 @@
 //! Builds a head from a snapshot.
 //!
-//! *Invariants:* the restored head gives the same ids and verdicts as the captured one. Any bytes end in a head or in a
-//! [`RestoreError`]; memory is bounded by the length of what is read.
+//! *Invariants:* the restored head produces the same ids and verdicts as the original. Any input yields a head or a
+//! [`RestoreError`]; memory use is bounded by the input length.
 //!
 //! *Not here:* writing (`snapshot`).
 
@@ -24,43 +24,37 @@ use crate::model::{Columns, Exemplar, Labels, MetadataRow, MetricType, TenantId}
 /// Why a snapshot could not be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// Reading failed.
     #[error("restore head: read section {section}")]
     Io {
-        /// Number of the section, from 0.
+        /// Zero-based section index.
         section: usize,
-        /// What the reader said.
         #[source]
         source: io::Error,
     },
-    /// The bytes do not begin like a snapshot of this version.
+    /// The magic bytes or the version are wrong.
     #[error("restore head: not a head snapshot of a known version: {0:02x?}")]
     Magic([u8; 8]),
-    /// The checksum does not fit.
     #[error("restore head: checksum of section {section} is {found:#010x}, computed {computed:#010x}")]
     Checksum {
-        /// Number of the section, from 0.
+        /// Zero-based section index.
         section: usize,
-        /// Stored.
+        /// The checksum stored in the snapshot.
         found: u32,
-        /// Computed.
         computed: u32,
     },
     /// A chunk or number in a section is malformed.
     #[error("restore head: section {section}")]
     Chunk {
-        /// Number of the section, from 0.
+        /// Zero-based section index.
         section: usize,
-        /// What is wrong.
         #[source]
         source: chunk::Error,
     },
-    /// A section says what no head writes.
+    /// A section has invalid contents.
     #[error("restore head: section {section}: {what}")]
     Malformed {
-        /// Number of the section, from 0.
+        /// Zero-based section index.
         section: usize,
-        /// What is wrong.
         what: &'static str,
     },
 }
@@ -74,7 +68,7 @@ impl HasKind for RestoreError {
     }
 }
 
-/// What is wrong inside a section, before it is known which one it is.
+/// An error inside a section, before the section index is attached.
 enum Fault {
     Chunk(chunk::Error),
     Malformed(&'static str),
@@ -87,7 +81,7 @@ impl From<chunk::Error> for Fault {
 }
 
 fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], Fault> {
-    let (part, rest) = data.split_at_checked(len).ok_or(Fault::Malformed("it ends early"))?;
+    let (part, rest) = data.split_at_checked(len).ok_or(Fault::Malformed("unexpected end of data"))?;
     *data = rest;
     Ok(part)
 }
@@ -97,7 +91,7 @@ fn take_u8(data: &mut &[u8]) -> Result<u8, Fault> {
 }
 
 fn take_u64(data: &mut &[u8]) -> Result<u64, Fault> {
-    let (part, rest) = data.split_first_chunk::<8>().ok_or(Fault::Malformed("it ends early"))?;
+    let (part, rest) = data.split_first_chunk::<8>().ok_or(Fault::Malformed("unexpected end of data"))?;
     *data = rest;
     Ok(u64::from_le_bytes(*part))
 }
@@ -108,7 +102,7 @@ fn take_u32(data: &mut &[u8]) -> Result<u32, Fault> {
 
 fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, Fault> {
     let len = take_u32(data)? as usize;
-    std::str::from_utf8(take(data, len)?).map_err(|_| Fault::Malformed("a text is not UTF-8"))
+    std::str::from_utf8(take(data, len)?).map_err(|_| Fault::Malformed("a string is not valid UTF-8"))
 }
 
 fn take_window(data: &mut &[u8]) -> Result<i32, Fault> {
@@ -116,8 +110,8 @@ fn take_window(data: &mut &[u8]) -> Result<i32, Fault> {
 }
 
 impl Head {
-    /// Reads what [`HeadSnapshot::write`](super::HeadSnapshot::write) wrote, up to and including its end mark; `seed` as for
-    /// [`Head::new`].
+    /// Reads the output of [`HeadSnapshot::write`](super::HeadSnapshot::write), up to and including its end section.
+    /// See [`Head::new`] for `seed`.
     pub fn restore(from: &mut dyn Read, seed: u64) -> Result<Self, RestoreError> {
         let mut magic = [0u8; 8];
         from.read_exact(&mut magic).map_err(|source| RestoreError::Io { section: 0, source })?;
@@ -136,14 +130,14 @@ impl Head {
     }
 }
 
-/// Reads a section into `buf`, checking it; its tag.
+/// Reads a section into `buf`, verifies its checksum and returns its tag.
 pub(super) fn read_section(from: &mut dyn Read, section: usize, buf: &mut Vec<u8>) -> Result<u8, RestoreError> {
     let io = |source| RestoreError::Io { section, source };
     let mut head = [0u8; 9];
     from.read_exact(&mut head).map_err(io)?;
     let len = u64::from_le_bytes(head[1..].first_chunk().copied().unwrap_or_default());
     buf.clear();
-    // Grows as bytes arrive: a wrong length cannot make it allocate more than there is.
+    // The buffer grows as bytes arrive, so a corrupt length cannot cause a huge allocation.
     let got = from.take(len).read_to_end(buf).map_err(io)?;
     if got as u64 != len {
         return Err(io(io::ErrorKind::UnexpectedEof.into()));
@@ -162,9 +156,9 @@ pub(super) fn read_section(from: &mut dyn Read, section: usize, buf: &mut Vec<u8
 
 pub(super) struct Restorer {
     pub(super) head: Head,
-    /// Held back until the series are there.
+    /// Buffered until all series are restored.
     exemplars: Vec<(usize, Entry)>,
-    /// Whether what comes is a part of a head: of one tenant, series numbered from 1 without gaps, samples left out.
+    /// Whether the input is a head part: one tenant, series numbered from 1 without gaps, some samples omitted.
     part: bool,
 }
 
@@ -173,7 +167,7 @@ impl Restorer {
         Self { head: Head::new(HeadOptions::default(), seed), exemplars: Vec::new(), part }
     }
 
-    /// Takes one section in; `true` at the end mark.
+    /// Applies one section. Returns `true` for the end section.
     pub(super) fn section(&mut self, number: usize, tag: u8, data: &[u8]) -> Result<bool, RestoreError> {
         self.take_section(number, tag, data).map_err(|fault| match fault {
             Fault::Chunk(source) => RestoreError::Chunk { section: number, source },
@@ -198,9 +192,9 @@ impl Restorer {
             t if t == Tag::Metadata as u8 => self.metadata_section(data)?,
             t if t == Tag::LeftOut as u8 && self.part => self.left_out_section(data)?,
             t if t == Tag::End as u8 => self.finish()?,
-            _ => return Err(Fault::Malformed("its tag is unknown")),
+            _ => return Err(Fault::Malformed("unknown section tag")),
         }
-        if data.is_empty() { Ok(tag == Tag::End as u8) } else { Err(Fault::Malformed("it has bytes left over")) }
+        if data.is_empty() { Ok(tag == Tag::End as u8) } else { Err(Fault::Malformed("trailing bytes")) }
     }
 
     fn head_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
@@ -222,7 +216,7 @@ impl Restorer {
     fn tenant_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
         let id = TenantId::new(take_text(data)?).map_err(|_| Fault::Malformed("a tenant id is not valid"))?;
         if self.head.tenant(&id).is_some() || self.part && !self.head.tenants.is_empty() {
-            return Err(Fault::Malformed("a tenant comes twice, or another one in a part"));
+            return Err(Fault::Malformed("duplicate tenant, or several tenants in a head part"));
         }
         let n = self.head.tenant_or_create(&id);
         self.head.tenants[n.0 as usize].newest = take_zigzag(data)?;
@@ -235,13 +229,13 @@ impl Restorer {
         if id >= self.head.next_id || self.head.series_exists(crate::model::SeriesId(id)) {
             return Err(Fault::Malformed("a series id is out of order"));
         }
-        // Ids beyond the number of series would make tables larger than what was read.
+        // Sparse ids would let a small input allocate large tables.
         if self.part && id as usize != self.head.series + 1 {
-            return Err(Fault::Malformed("a series of a part is not the next one"));
+            return Err(Fault::Malformed("series ids in a head part are not consecutive"));
         }
         let known = self.head.tenants.get(tenant as usize).is_some();
         if !known || LabelIter::over(canonical).count() > usize::from(u16::MAX) {
-            return Err(Fault::Malformed("a series has no such tenant or too many labels"));
+            return Err(Fault::Malformed("a series has an unknown tenant or too many labels"));
         }
         if Labels::from_canonical(canonical).is_none() {
             return Err(Fault::Malformed("a label set is not canonical"));
@@ -250,7 +244,7 @@ impl Restorer {
         let slot = self.head.insert_series(id, TenantIdx(tenant), hash, canonical);
         let Some(series) = self.head.slab.get_mut(slot) else { return Ok(()) };
         series.floats.set_last_t(take_zigzag(data)?);
-        // As if it had been idle for as long as it is behind.
+        // Estimate the idle time from how far the series is behind the tenant's newest sample.
         let behind = newest.saturating_sub(series.floats.last_t()) / 60_000;
         series.seen = 0u16.wrapping_sub(behind.clamp(0, i64::from(u16::MAX / 2)) as u16);
         for _ in 0..take_varint(data)? {
@@ -260,7 +254,7 @@ impl Restorer {
         match take_u8(data)? {
             0 => {}
             1 => restore_open(series, data)?,
-            _ => return Err(Fault::Malformed("an open mark is neither 0 nor 1")),
+            _ => return Err(Fault::Malformed("an open-chunk flag is neither 0 nor 1")),
         }
         for _ in 0..take_varint(data)? {
             let mut buffer = OooBuffer::new(take_window(data)?, take_u32(data)?);
@@ -310,7 +304,7 @@ impl Restorer {
 
     fn left_out_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
         let Some(tenant) = self.head.tenants.last_mut() else {
-            return Err(Fault::Malformed("what was left out comes before its tenant"));
+            return Err(Fault::Malformed("the count of omitted chunks comes before its tenant"));
         };
         tenant.left_out = take_varint(data)?;
         Ok(())
@@ -323,7 +317,7 @@ impl Restorer {
         if self.part || self.head.windows_are_sound() {
             Ok(())
         } else {
-            Err(Fault::Malformed("its windows do not list what its series hold"))
+            Err(Fault::Malformed("the window list does not match the stored samples"))
         }
     }
 }
@@ -340,7 +334,7 @@ fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, Fault> {
     Ok(WindowInfo { start, generation, state, min_t, max_t, samples: take_varint(data)?, bytes: take_varint(data)? })
 }
 
-/// Appends the samples of an open chunk again: encoders are deterministic, so this restores their very state.
+/// Re-appends the samples of an open chunk. Encoders are deterministic, so this restores their exact state.
 fn restore_open(series: &mut Series, data: &mut &[u8]) -> Result<(), Fault> {
     series.window = take_window(data)?;
     series.generation = take_u32(data)?;

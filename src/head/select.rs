@@ -1,9 +1,9 @@
-//! What a head holds of the series that fulfil matchers and have samples in a range: samples, labels, exemplars.
+//! Selects samples, labels and exemplars by matchers and time range.
 //!
-//! *Invariants:* everything returned owns its memory: chunks are shared, open ones copied, so decoding happens outside of
-//! the lock.
+//! *Invariants:* results own their memory (sealed chunks are shared, open ones copied), so decoding happens outside the
+//! lock.
 //!
-//! *Not here:* which series fulfil matchers (`matching`), merging with blocks (`query::leaf`).
+//! *Not here:* evaluating matchers (`matching`), merging with blocks (`query::leaf`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,10 +22,9 @@ use super::series::Series;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
 use crate::model::{Columns, Exemplar, Labels, Matcher, Sight, TenantId, TimeRange};
 
-/// One selected series, with what the head holds of it in the range.
+/// A selected series with its chunks that overlap the range.
 #[derive(Debug, Clone)]
 pub struct HeadSeries {
-    /// Labels.
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
@@ -39,12 +38,12 @@ impl HeadSeries {
         ChunkCursor::new(self.chunks.iter().cloned(), self.range)
     }
 
-    /// As [`HeadSeries::cursor`], without copying.
+    /// Like [`HeadSeries::cursor`], without copying.
     pub fn into_cursor(self) -> ChunkCursor {
         ChunkCursor::new(self.chunks, self.range)
     }
 
-    /// First and last timestamp of the chunks, whatever the range.
+    /// First and last timestamp of the chunks, regardless of the selected range.
     pub fn bounds(&self) -> TimeRange {
         let ranges = self.chunks.iter().map(Chunk::range);
         ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::new(0, -1))
@@ -55,7 +54,7 @@ impl HeadSeries {
         self.chunks.iter().map(Chunk::len).sum()
     }
 
-    /// Bytes held, those of its chunks and its cursor included.
+    /// Memory use in bytes, including the chunks and a cursor.
     pub fn bytes(&self) -> usize {
         let chunks: usize = self.chunks.iter().map(|c| c.heap_bytes() + size_of::<(usize, Chunk)>()).sum();
         size_of::<Self>() + size_of::<ChunkCursor>() + self.labels.heap_bytes() + chunks
@@ -63,7 +62,7 @@ impl HeadSeries {
 }
 
 impl Series {
-    /// Chunks that overlap a range, in order of commitment.
+    /// Chunks that overlap a range: sealed chunks, then the open chunk, then out-of-order samples.
     pub(super) fn chunks_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();
         out.extend(self.sealed_in(range).cloned());
@@ -76,12 +75,12 @@ impl Series {
         out
     }
 
-    /// Whether there are such chunks, or late samples before and after the range.
+    /// Whether a chunk or an out-of-order buffer overlaps the range. It may have no sample inside the range.
     pub(super) fn has_chunks_in(&self, range: TimeRange) -> bool {
         self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.late_in(range).next().is_some()
     }
 
-    /// As [`Series::chunks_in`], with the newest sample alone if all are floats.
+    /// Like [`Series::chunks_in`], but returns only the newest sample if all samples are floats.
     fn newest_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let has_histograms = (self.histograms().is_some() && self.is_open_in(range))
             || self.late_in(range).any(OooBuffer::has_histograms)
@@ -115,7 +114,8 @@ impl Series {
     }
 }
 
-/// The newest of these floats as a chunk; `None` if there is none, or if they cannot be read, as is found when that is tried again.
+/// The newest float in the range, as a chunk. Returns `None` if there is none or decoding fails; the error then
+/// surfaces when the original chunks are read.
 fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
     let (mut cursor, mut part, mut newest) =
         (ChunkCursor::new(chunks.iter().cloned(), range), Columns::default(), None);
@@ -129,12 +129,12 @@ fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
 }
 
 impl HeadReader<'_> {
-    /// Series that fulfil all matchers and may have samples in sight, in order of id.
+    /// Returns the matching series that may have samples the query needs, in id order.
     pub fn select(&mut self, matchers: &[Matcher], sight: impl Into<Sight>) -> Vec<HeadSeries> {
         sure(self.select_within(matchers, sight.into(), |_| Ok::<(), Infallible>(())))
     }
 
-    /// As [`HeadReader::select`]; `admit` is asked about each series before the next one is made, and ends it with an error.
+    /// Like [`HeadReader::select`]. `admit` receives each series before the next is built, and can abort with an error.
     pub fn select_within<E>(
         &mut self,
         matchers: &[Matcher],
@@ -155,7 +155,7 @@ impl HeadReader<'_> {
         Ok(out)
     }
 
-    /// Hands the label sets of the series that `select` would find to `each`, which may end it with an error.
+    /// Calls `each` with the label set of every series that `select` would return. An error from `each` aborts.
     pub fn series_labels<E>(
         &mut self,
         matchers: &[Matcher],
@@ -166,7 +166,7 @@ impl HeadReader<'_> {
         self.each_series(&ids, |head, _, series| each(head.labels_of(series)).map(|()| SERIES_WORK))
     }
 
-    /// Names of the labels of such series, each once, in no order.
+    /// Distinct label names of the matching series in the range, unsorted.
     pub fn label_names(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<String> {
         if matchers.is_empty() && self.head().covers(range) {
             return self.all_names();
@@ -191,7 +191,7 @@ impl HeadReader<'_> {
         names
     }
 
-    /// Names of the labels of some series.
+    /// Label names of the given series.
     fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, Moved> {
         let places = Arc::clone(&self.head().places);
         let unmoved = |head: &Head| if Arc::ptr_eq(&places, &head.places) { Ok(()) } else { Err(Moved) };
@@ -218,7 +218,7 @@ impl HeadReader<'_> {
         Ok(texts)
     }
 
-    /// Hands the values of one label of such series to `each`, in no order, some of them perhaps twice.
+    /// Calls `each` with the values of one label of the matching series in the range, unsorted and possibly repeated.
     pub fn label_values<E>(
         &mut self,
         name: &str,
@@ -243,15 +243,15 @@ impl HeadReader<'_> {
         looked_at.map(drop)
     }
 
-    /// Exemplars in the range of series that fulfil all matchers.
+    /// Exemplars of the matching series within the range.
     pub fn exemplars(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<SeriesExemplars> {
         let ids = self.matching(matchers);
-        // There are few: see `HeadOptions`.
+        // No need to pause: `HeadOptions` limits the number of exemplars.
         let found = self.now().map(|(head, tenant)| head.exemplars_where(tenant, range, |e| ids.contains(e.series)));
         found.unwrap_or_default()
     }
 
-    /// As [`HeadReader::matching`], only series with a chunk that overlaps the range.
+    /// Like [`HeadReader::matching`], restricted to series with a chunk that overlaps the range.
     pub(super) fn matching_in(&mut self, matchers: &[Matcher], range: TimeRange) -> RoaringBitmap {
         let ids = self.matching(matchers);
         if self.head().covers(range) {
@@ -268,7 +268,7 @@ impl HeadReader<'_> {
     }
 }
 
-/// Reads in one piece, for whoever has the head for itself.
+/// Reads that never pause, for callers that do not share the head with a writer.
 impl Head {
     pub(super) fn series_by_id(&self, id: u32) -> Option<&Series> {
         self.slab.get(self.ids.get(id)?)
@@ -281,7 +281,6 @@ impl Head {
         Labels::from_canonical(&canonical).unwrap_or_default()
     }
 
-    /// The labels of a series.
     pub fn labels(&self, id: crate::model::SeriesId) -> Option<Labels> {
         self.series_by_id(id.0).map(|s| self.labels_of(s))
     }
@@ -320,7 +319,7 @@ impl Head {
         found.into_iter().filter_map(with_labels).collect()
     }
 
-    /// Whether no sample of the head is outside of the range.
+    /// Whether all samples of the head are within the range.
     fn covers(&self, range: TimeRange) -> bool {
         self.windows.list().iter().all(|w| range.start <= w.min_t && w.max_t <= range.end)
     }

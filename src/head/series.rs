@@ -1,7 +1,7 @@
-//! One series: its open chunk, its finished chunks, and what only some series need.
+//! One series: its open chunk, its sealed chunks and its optional state.
 //!
-//! *Invariants:* at most one of the two in-order encoders holds samples; the float encoder remembers the newest in-order
-//! timestamp of both. Start timestamps are those of the open in-order chunk.
+//! *Invariants:* at most one of the two in-order encoders holds samples, and the float encoder tracks the newest
+//! in-order timestamp for both. The start timestamps belong to the open in-order chunk.
 //!
 //! *Not here:* labels as text (`index`), which verdict a sample gets (`append`).
 
@@ -11,7 +11,7 @@ use super::ooo::OooBuffer;
 use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use crate::model::TimeRange;
 
-/// A finished chunk and the generation of its window that it belongs to.
+/// A sealed chunk and its window generation.
 #[derive(Debug, Clone)]
 pub(super) struct HeadChunk {
     pub(super) chunk: Chunk,
@@ -19,13 +19,13 @@ pub(super) struct HeadChunk {
 }
 
 impl HeadChunk {
-    /// Whether some of its samples may lie in the span of others, all of one window, of this generation.
+    /// Whether the chunk belongs to `generation` and overlaps `range`, which must lie within one window.
     pub(super) fn lies_between(&self, range: TimeRange, generation: u32) -> bool {
         self.generation == generation && self.chunk.range().overlaps(&range)
     }
 }
 
-/// What only some series need.
+/// State that most series do not need.
 #[derive(Debug, Default)]
 pub(super) struct Extra {
     pub(super) histograms: Option<Box<HistogramEncoder>>,
@@ -43,7 +43,7 @@ pub(super) struct Series {
     pub(super) tenant: u32,
     pub(super) labels_at: u32,
     pub(super) label_count: u16,
-    /// When it last got a sample, in minutes of its head.
+    /// The head's minute counter at the last sample.
     pub(super) seen: u16,
     /// Window of the open in-order chunk.
     pub(super) window: i32,
@@ -76,7 +76,7 @@ impl Series {
         self.extra.as_ref()?.histograms.as_deref()
     }
 
-    /// Whether it holds one sample.
+    /// Whether the series holds at most one float sample and nothing else.
     pub(super) fn is_single(&self) -> bool {
         self.sealed.is_empty() && self.extra.is_none() && self.floats.len() <= 1
     }
@@ -86,18 +86,17 @@ impl Series {
         !self.floats.is_empty() || self.histograms().is_some()
     }
 
-    /// Number of its chunks, those of late samples too.
+    /// Number of chunks, counting each out-of-order buffer as one.
     pub(super) fn chunks(&self) -> u64 {
         let late = self.extra.as_ref().map_or(0, |e| e.ooo.len());
         self.sealed.len() as u64 + u64::from(self.is_open()) + late as u64
     }
 
-    /// Whether it holds no sample at all.
     pub(super) fn is_empty(&self) -> bool {
         !self.is_open() && self.sealed.is_empty() && self.extra.as_ref().is_none_or(|e| e.ooo.is_empty())
     }
 
-    /// The open in-order chunk as it is now.
+    /// A copy of the open in-order chunk.
     pub(super) fn open_chunk(&self) -> Option<Chunk> {
         let starts = self.extra.as_ref().map(|e| &e.starts);
         self.floats.snapshot(starts).or_else(|| self.histograms()?.snapshot(starts))
@@ -126,14 +125,13 @@ impl Series {
         self.sealed.push(HeadChunk { chunk, generation });
     }
 
-    /// Gives the extra part back when nothing in it is used.
+    /// Frees `extra` if it is unused.
     pub(super) fn drop_idle_extra(&mut self) {
         if self.extra.as_ref().is_some_and(|e| e.histograms.is_none() && e.starts.is_empty() && e.ooo.is_empty()) {
             self.extra = None;
         }
     }
 
-    /// Heap bytes held.
     pub(super) fn heap_bytes(&self) -> usize {
         let spilled = if self.sealed.spilled() { self.sealed.capacity() * size_of::<HeadChunk>() } else { 0 };
         let sealed: usize = self.sealed.iter().map(|c| c.chunk.heap_bytes()).sum();

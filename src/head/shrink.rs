@@ -1,15 +1,15 @@
-//! Gives memory back after many series have left.
+//! Releases memory after many series have been retired.
 //!
-//! *Invariants:* slots, label lists and ids of label pairs may change, which only happens when series leave; what a snapshot
-//! holds does not.
+//! *Invariants:* shrinking happens only when series are retired. It may change slots, label lists and label pair ids,
+//! but not the contents of a snapshot.
 //!
-//! *Not here:* which series leave (`flush`).
+//! *Not here:* retiring series (`flush`).
 
 use super::arena::{IdMap, LabelArena};
 use super::core::Head;
 
 impl Head {
-    /// Makes tables that are mostly empty as small as what is left in them. Takes time that grows with what is left.
+    /// Rebuilds tables that are mostly empty. The cost grows with the number of remaining series.
     pub(super) fn shrink(&mut self) {
         if self.slab.is_sparse() {
             self.move_series();

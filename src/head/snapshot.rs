@@ -1,7 +1,7 @@
 //! Captures the head, and writes the capture as a stream.
 //!
-//! *Invariants:* the capture is consistent and cheap: finished chunks are shared, all else is encoded into memory at
-//! once. Equal heads give equal bytes.
+//! *Invariants:* the capture is consistent and cheap: sealed chunks are shared, and everything else is encoded into
+//! memory immediately. Equal heads produce equal bytes.
 //!
 //! *Not here:* reading it back (`restore`), files (`raft::snapshot`).
 
@@ -17,10 +17,10 @@ use crate::model::MetadataRow;
 
 /// First bytes of a snapshot; the last is the version.
 pub(super) const MAGIC: [u8; 8] = *b"MLHEAD\0\x01";
-/// Series per section: bounds what a reader holds at a time.
+/// Limits how much a reader has to buffer.
 const SERIES_PER_SECTION: usize = 4096;
 
-/// What a section holds.
+/// The type of a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Tag {
@@ -30,7 +30,7 @@ pub(super) enum Tag {
     Exemplars = 4,
     Metadata = 5,
     End = 6,
-    /// Only in parts of a head.
+    /// Occurs only in head parts.
     LeftOut = 7,
 }
 
@@ -38,7 +38,7 @@ pub(super) enum Tag {
 #[derive(Debug)]
 pub(super) struct Section {
     tag: Tag,
-    /// Number of items, written before them; `None` for a section that is no list.
+    /// Item count, written before the items; `None` if the section is not a list.
     items: Option<u64>,
     pub(super) fixed: Vec<u8>,
     /// Offset in `fixed` before which a chunk is to be written, ascending.
@@ -50,7 +50,7 @@ impl Section {
         Self { tag, items: None, fixed: Vec::new(), spliced: Vec::new() }
     }
 
-    /// A section of items, none yet.
+    /// Creates an empty list section.
     pub(super) fn list(tag: Tag) -> Self {
         Self { items: Some(0), ..Self::new(tag) }
     }
@@ -59,7 +59,7 @@ impl Section {
         self.tag
     }
 
-    /// Begins an item: where its bytes go.
+    /// Starts an item and returns the buffer to write it to.
     pub(super) fn item(&mut self) -> &mut Vec<u8> {
         self.items = self.items.map(|n| n + 1);
         &mut self.fixed
@@ -75,7 +75,7 @@ impl Section {
         self.spliced.push((self.fixed.len() as u32, chunk.clone()));
     }
 
-    /// Tag, length, payload, CRC-32 of all of it.
+    /// Writes tag, length, payload and a CRC-32 over all three.
     pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut items = Vec::new();
         if let Some(n) = self.items {
@@ -110,7 +110,6 @@ pub struct HeadSnapshot {
 }
 
 impl HeadSnapshot {
-    /// Writes the snapshot.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = io::BufWriter::with_capacity(1 << 16, out);
         out.write_all(&MAGIC)?;
@@ -122,7 +121,7 @@ impl HeadSnapshot {
 }
 
 impl Head {
-    /// Captures the head as it is.
+    /// Captures the current state of the head.
     pub fn snapshot(&self) -> HeadSnapshot {
         let mut sections = vec![self.head_section()];
         for tenant in &self.tenants {
@@ -130,7 +129,7 @@ impl Head {
             sections.push(exemplar_section(tenant));
             sections.push(metadata_section(tenant));
         }
-        // In order of id, whatever the slots: postings are built by appending.
+        // Write series in id order, not slot order, because restore builds postings by appending.
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
         slots.sort_unstable();
         let mut canonical = String::new();
@@ -189,7 +188,7 @@ pub(super) fn tenant_section(tenant: &Tenant) -> Section {
     section
 }
 
-/// The beginning of a series: all before its chunks.
+/// Writes the fields of a series that precede its chunks.
 pub(super) fn push_identity(section: &mut Section, (id, tenant): (u32, u32), series: &Series, canonical: &str) {
     let out = section.item();
     push_varint(out, u64::from(id));
@@ -237,7 +236,7 @@ fn exemplar_section(tenant: &Tenant) -> Section {
     section
 }
 
-/// An exemplar of the series with this number.
+/// Writes an exemplar under the given series id.
 pub(super) fn push_exemplar(section: &mut Section, series: u32, e: &Entry) {
     let out = section.item();
     push_varint(out, u64::from(series));

@@ -1,4 +1,4 @@
-//! The head against a map that keeps everything, and the corners one by one.
+//! Tests the head against a simple map model, plus individual edge cases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,14 +95,14 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A sample of the model: value bits (of the sum for a histogram), whether a histogram, start, generation.
+/// A sample in the model: value bits (the sum for a histogram), histogram flag, start timestamp, generation.
 type Kept = (u64, bool, i64, u32);
 
 #[derive(Default)]
 struct Model {
     samples: BTreeMap<(usize, i64), Kept>,
     newest: Option<i64>,
-    /// Closed generations, and the next one of each window.
+    /// Window start and number of each closed generation.
     closed: Vec<(i64, u32)>,
     next: BTreeMap<i64, u32>,
 }
@@ -162,7 +162,7 @@ fn compare(head: &Head, model: &Model) {
     }
 }
 
-/// Looks for the newest sample of ranges that end at, before and after each sample.
+/// Checks the newest sample of ranges that end before, at and after each sample.
 fn compare_newest(head: &Head, n: usize, all: &[(i64, u64, bool, i64)]) {
     for end in all.iter().rev().take(40).flat_map(|(t, ..)| [t - 1, *t, t + 1]) {
         for length in [1, 60_000, 10 * WINDOW_MS] {
@@ -297,7 +297,7 @@ proptest! {
     }
 }
 
-/// Appends the samples of one entry to the series `0`, as a shard does; their verdicts.
+/// Appends the samples of one entry to series `0`, as a shard does, and returns their verdicts.
 fn append_entry(head: &mut Head, samples: &[(i64, u8)]) -> Vec<Verdict> {
     let (id, mut late) = (create(head, &tenant(), &series_label(0)), LateSamples::default());
     let mut verdicts = vec![None; samples.len()];
@@ -345,7 +345,7 @@ proptest! {
 
 #[test]
 fn windows_find_room_in_the_order_of_samples() {
-    // As many windows as a head takes, then some of the past: the first of them find room, wherever others of the entry sort.
+    // The entry exceeds the window limit. Its earliest rows must win, however the timestamps sort.
     let (mut one, mut all) = (Head::new(HeadOptions::default(), 0), Head::new(HeadOptions::default(), 0));
     let newest = 5000 * WINDOW_MS;
     let times = (0..1500i64).map(|n| if n == 0 { newest } else { (n * 7919) % 4000 * WINDOW_MS });
@@ -395,7 +395,7 @@ fn a_snapshot_that_counts_other_samples_than_it_holds_is_refused() {
     let mut bytes = Vec::new();
     head.snapshot().write(&mut bytes).unwrap();
     let error = Head::restore(&mut &bytes[..], 0).unwrap_err().to_string();
-    assert!(error.ends_with("its windows do not list what its series hold"), "{error}");
+    assert!(error.ends_with("the window list does not match the stored samples"), "{error}");
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn late_samples_of_a_closed_window_open_the_next_generation() {
     assert_eq!(head.append_float(id, 1000, 9.0, 0, LIMIT), Verdict::Conflict);
     assert!(head.mark_flushed(0, 0));
     assert!(head.series_exists(id), "it is still being written");
-    assert_eq!(head.append_float(id, 1000, 9.0, 0, LIMIT), Verdict::Accepted, "the head no longer knows");
+    assert_eq!(head.append_float(id, 1000, 9.0, 0, LIMIT), Verdict::Accepted, "the old value is flushed");
     let infos: Vec<_> = head.windows().iter().map(|w| (w.generation, w.state, w.samples)).collect();
     assert_eq!(infos, [(1, WindowState::Open, 2)]);
     head.check_invariants();
@@ -432,7 +432,7 @@ fn retired_ids_are_never_used_again() {
     assert!(head.label_names(&tenant(), &[], TimeRange::all()).is_empty());
     assert_eq!(head.append_float(ids[0], 2000, 1.0, 0, LIMIT), Verdict::UnknownSeries);
     assert!(create(&mut head, &tenant(), &series_label(0)) > ids[39]);
-    assert_eq!(read(open.into_iter().next().unwrap()).len(), 1, "readers go on");
+    assert_eq!(read(open.into_iter().next().unwrap()).len(), 1, "readers keep their chunks");
 }
 
 #[test]
@@ -487,7 +487,7 @@ fn exemplars_and_metadata_are_bounded_and_survive_restores() {
     assert_eq!(head.window_series(0, 0).tenants[0].exemplars[0].exemplars.len(), 2);
 }
 
-/// A head with something of everything.
+/// A head with every kind of data.
 fn full() -> Head {
     let mut head = Head::new(HeadOptions { exemplars: 2, metadata_metrics: 2 }, 0);
     for n in 0..3 {

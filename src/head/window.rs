@@ -1,7 +1,7 @@
-//! Which spans of time the head holds, and in which state: open → closed → flushed (gone).
+//! Tracks the head's windows and their state: open → closed → flushed (removed).
 //!
-//! *Invariants:* a window has at most one open generation, the newest; generations of a window are numbered upwards from
-//! 0 and a number is never used twice, even after its generation is gone.
+//! *Invariants:* only the newest generation of a window can be open. Generations are numbered from 0, and a number is
+//! never reused, even after its generation is flushed.
 //!
 //! *Not here:* the samples (`series`), when to close (`ingest::shard`).
 
@@ -9,45 +9,42 @@ use std::collections::BTreeMap;
 
 use crate::model::time::WINDOW_MS;
 
-/// Most windows a head holds: 85 days of them. One request can name any time; each window costs a block, and a shard with
-/// too many would do nothing else. Those that are due are flushed soon, and then there is room again. Windows after all that
-/// are held may be as many once more, so that a backfill of the past does not keep the present out.
+/// Maximum number of windows in a head (85 days). A request may contain any timestamps and each window costs a block,
+/// so without a limit a shard could spend all its time flushing. Due windows are flushed soon, which frees capacity.
+/// The limit is doubled for a window newer than all others, so that a backfill cannot block live samples.
 const MAX_WINDOWS: usize = 1024;
 
-/// Where a generation of a window stands; a flushed one is no longer listed.
+/// State of a window generation. Flushed generations are no longer listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum WindowState {
-    /// Takes samples.
     Open = 0,
     /// Frozen: to be written to a block.
     Closed = 1,
 }
 
-/// What the head holds of one generation of a window.
+/// Summary of one generation of a window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowInfo {
     /// First timestamp of the window, milliseconds; a multiple of [`WINDOW_MS`].
     pub start: i64,
-    /// 0 for the first, higher for samples that came after the one before was closed.
+    /// Starts at 0 and increases when samples arrive after the previous generation was closed.
     pub generation: u32,
-    /// Where it stands.
     pub state: WindowState,
     /// Oldest sample, milliseconds.
     pub min_t: i64,
     /// Newest sample, milliseconds.
     pub max_t: i64,
-    /// Number of samples.
     pub samples: u64,
     /// Bytes of packed samples (samples that came out of order are counted raw).
     pub bytes: u64,
 }
 
-/// Number of the window that holds `t`; `None` for timestamps so far out that no head holds them.
+/// Number of the window that contains `t`; `None` if `t` is outside the supported range.
 #[inline]
 pub(super) fn window_of(t: i64) -> Option<i32> {
     let number = t.div_euclid(WINDOW_MS);
-    // One less than the whole range, so that start and end of a window never overflow.
+    // One bit less than the full range, so that the start and end of a window never overflow.
     (-(1 << 30)..1 << 30).contains(&number).then_some(number as i32)
 }
 
@@ -59,11 +56,11 @@ pub(super) fn start_of(number: i32) -> i64 {
 /// All windows of a head.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Windows {
-    /// By window and generation.
+    /// Sorted by start and generation.
     list: Vec<WindowInfo>,
-    /// Where the last sample went: nearly always where the next one goes.
+    /// Index of the window that received the last sample, and nearly always receives the next.
     hot: usize,
-    /// The generation that the next opening of a window gets, where that is not 0.
+    /// The next generation number of each window; 0 if absent.
     next: BTreeMap<i32, u32>,
 }
 
@@ -81,17 +78,17 @@ impl Windows {
         Self { list, hot: 0, next }
     }
 
-    /// Whether the list keeps the invariants above.
+    /// Whether the list satisfies the module's invariants.
     pub(super) fn is_ordered(&self) -> bool {
         let place = |w: &WindowInfo| (w.start, w.generation);
         let ascends = self.list.is_sorted_by(|a, b| place(a) < place(b));
-        // Of two generations of a window the older one is closed.
+        // All generations of a window except the newest must be closed.
         let closed = self.list.windows(2).all(|w| w[0].start != w[1].start || w[0].state == WindowState::Closed);
         let numbered = |w: &WindowInfo| window_of(w.start).is_some_and(|n| self.next.get(&n) > Some(&w.generation));
         ascends && closed && self.list.iter().all(numbered)
     }
 
-    /// Whether a sample of this window may be taken: its window is open, or there is room to open it.
+    /// Whether a sample for this window can be accepted: the window is open, or the limit allows opening it.
     pub(super) fn admits(&self, number: i32) -> bool {
         let start = start_of(number);
         let is_newest = self.list.last().is_some_and(|newest| start > newest.start);
@@ -102,23 +99,23 @@ impl Windows {
         }
     }
 
-    /// Whether a window takes samples already.
+    /// Whether a window has an open generation.
     pub(super) fn is_open(&self, number: i32) -> bool {
         let start = start_of(number);
         if self.list.get(self.hot).is_some_and(|w| w.start == start && w.state == WindowState::Open) {
             return true;
         }
         let at = self.list.partition_point(|w| w.start <= start);
-        // Of the generations of a window the last one may be open.
+        // Only the last generation of a window can be open.
         at.checked_sub(1).is_some_and(|at| self.list[at].start == start && self.list[at].state == WindowState::Open)
     }
 
-    /// Whether any window would be admitted if `more` of them were opened before.
+    /// Whether any window would still be admitted after opening `more` others.
     pub(super) fn has_room_for(&self, more: usize) -> bool {
         self.list.len() + more < MAX_WINDOWS
     }
 
-    /// The generation into which samples of a window go now.
+    /// The generation that a new sample for this window belongs to.
     pub(super) fn generation(&self, number: i32) -> u32 {
         let start = start_of(number);
         let at = self.list.partition_point(|w| w.start < start);
@@ -127,7 +124,7 @@ impl Windows {
         open.map_or_else(|| self.next.get(&number).copied().unwrap_or(0), |w| w.generation)
     }
 
-    /// As [`Windows::generation`], opening it when there is none.
+    /// Like [`Windows::generation`], but also opens the generation if necessary.
     pub(super) fn open(&mut self, number: i32) -> u32 {
         let start = start_of(number);
         let generation = self.generation(number);
@@ -149,7 +146,7 @@ impl Windows {
         generation
     }
 
-    /// Counts a sample into the open generation of its window.
+    /// Records a sample in the statistics of its window's open generation.
     #[inline]
     pub(super) fn record(&mut self, number: i32, t: i64, bytes: usize) {
         let start = start_of(number);
@@ -163,7 +160,7 @@ impl Windows {
         window.max_t = window.max_t.max(t);
     }
 
-    /// Closes the open generation of a window; its number.
+    /// Closes the open generation of a window and returns its number.
     pub(super) fn close(&mut self, number: i32) -> Option<u32> {
         let open = |w: &&mut WindowInfo| w.start == start_of(number) && w.state == WindowState::Open;
         let window = self.list.iter_mut().find(open)?;
@@ -171,7 +168,7 @@ impl Windows {
         Some(window.generation)
     }
 
-    /// Takes a closed generation off the list; `false` when there is none.
+    /// Removes a closed generation. Returns `false` if there is none.
     pub(super) fn remove(&mut self, number: i32, generation: u32) -> bool {
         let found = |w: &WindowInfo| {
             w.start == start_of(number) && w.generation == generation && w.state == WindowState::Closed
