@@ -1,10 +1,10 @@
-//! Judges a decoded request against what its tenant may send, before anything is logged.
+//! Validates a decoded request against its tenant's limits before anything is written to the log.
 //!
-//! *Invariants:* what is left in the batch after [`admit`] fulfils every limit that a request shows by itself; each row
-//! taken out is counted with its reason. Nothing is allocated while all is well.
+//! *Invariants:* after [`admit`], the batch satisfies every limit that can be checked from the request alone. Each
+//! removed row is counted with its reason. A valid request causes no allocation.
 //!
-//! *Not here:* order, duplicates and age (the shard's head decides them equally on all replicas), the number of series
-//! (`series_budget`), what guards memory while decoding (`decode`).
+//! *Not here:* order, duplicates and lateness (the shard's head decides them identically on all replicas), series
+//! limits (`series_budget`), memory limits during decoding (`decode`).
 
 use std::ops::{Range, RangeInclusive};
 
@@ -13,11 +13,11 @@ use crate::config::Limits;
 use crate::model::labels::LabelIter;
 use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
 
-/// The beginning of the year 1: what reads the tables knows no earlier time.
+/// The start of the year 1. Readers of the tables cannot represent earlier times.
 const EARLIEST_MS: i64 = -62_135_596_800_000;
 
-/// Takes out of `batch` what `limits` forbid at the time `now_ms`, and what is from before `kept_from_ms`, counting it in `rejected`;
-/// answers the timestamp of the oldest sample that came, `i64::MAX` if there was none.
+/// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
+/// `rejected`. Returns the timestamp of the oldest remaining sample, or `i64::MAX` if there is none.
 pub fn admit(batch: &mut Batch, limits: &Limits, (now_ms, kept_from_ms): (i64, i64), rejected: &mut Rejections) -> i64 {
     let grace = i64::try_from(limits.creation_grace_period.as_millis()).unwrap_or(i64::MAX);
     let latest = now_ms.saturating_add(grace);
@@ -42,11 +42,11 @@ pub fn admit(batch: &mut Batch, limits: &Limits, (now_ms, kept_from_ms): (i64, i
                 return rejected.add(Reason::SampleTooOld, n as u64, text);
             }
             rejected.add(Reason::TooFarInFuture, n as u64, || {
-                // A sender whose own clock is right sees here that the one of this node is not.
+                // Include this node's time, so that the sender can see when this node's clock is wrong.
                 let here = shown(now_ms);
                 let (series, grace) = (describe(canonical), grace / 1000);
                 let limit = "limits.creation_grace_period";
-                format!("{series} at {t} is more than {grace} s ahead of {here}, the time here ({limit})")
+                format!("{series} at {t} is more than {grace} s ahead of {here}, this node's time ({limit})")
             });
         };
         row.samples = keep(samples, &row.samples, |s| s.t, &times, &mut refuse);
@@ -126,13 +126,12 @@ fn explain(reason: Reason, canonical: &str, limits: &Limits) -> String {
     }
 }
 
-/// A time as text.
 #[cold]
 pub(super) fn shown(t: i64) -> String {
     jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
 }
 
-/// A label set as text, cut to a readable length.
+/// Formats a label set, truncated to a readable length.
 #[cold]
 pub(super) fn describe(canonical: &str) -> String {
     const LONGEST: usize = 300;

@@ -1,8 +1,9 @@
-//! What became of rows that a shard was asked to take, here and between nodes.
+//! The result of one attempt to deliver rows to a shard, and its RPC encoding.
 //!
-//! *Invariants:* an outcome is the same on both sides of the wire. What another node may take is told from what none will.
+//! *Invariants:* an outcome is the same on both sides of the wire. Retryable failures are distinguished from permanent
+//! ones.
 //!
-//! *Not here:* whom to ask (`ingest::route`), asking (`ingest::distributor`), what is sent (`ingest::rows`).
+//! *Not here:* choosing a node (`ingest::route`), sending (`ingest::distributor`), the row encoding (`ingest::rows`).
 
 use super::IngestError;
 use super::codec::Malformed;
@@ -15,28 +16,26 @@ use crate::proto::v1::failure::Kind as Wire;
 use crate::proto::v1::{AppendReply, Failure, Rejected};
 use crate::raft::RaftError;
 
-/// What a replica answered.
+/// The result of one attempt to append to a replica, local or remote.
 #[derive(Debug)]
 pub enum Answer {
-    /// All rows are durable or counted as refused.
+    /// All rows are durable or counted as rejected.
     Stored(WriteOutcome),
-    /// The rows belong to a shard map that is not the one of now.
+    /// The rows were routed with an outdated shard map.
     StaleEpoch,
-    /// Not by this replica, or not now; what was stored is not stored twice when the rows are sent again.
+    /// Retry later or on another replica. Resending does not store any row twice.
     NotNow {
-        /// Of which sort.
         setback: Setback,
-        /// Who leads, if that was said.
+        /// The leader, if the replica named one.
         leader: Option<NodeId>,
-        /// In words.
         why: String,
     },
-    /// It would be refused again.
+    /// An immediate retry would fail too.
     Failed(IngestError),
 }
 
 impl Answer {
-    /// Of the replica of this node.
+    /// Classifies the result of an append to the local replica.
     pub fn here(appended: Result<WriteOutcome, IngestError>) -> Self {
         let e = match appended {
             Ok(outcome) => return Self::Stored(outcome),
@@ -53,7 +52,7 @@ impl Answer {
         Self::NotNow { setback, leader, why: e.to_string() }
     }
 
-    /// Of a replica on `node`, or what kept it from answering.
+    /// Classifies the response from `node`, or the transport error.
     pub fn of(shard: ShardId, node: NodeId, replied: Result<AppendReply, PeerError>) -> Self {
         let not_now = |setback, leader, why| Self::NotNow { setback, leader, why };
         let reply = match replied {
@@ -71,10 +70,10 @@ impl Answer {
             }
             Ok(Wire::StaleEpoch) => Self::StaleEpoch,
             Ok(Wire::Invalid) => Self::Failed(IngestError::Refused { shard, node, reason: why }),
-            // Whoever leads is full: to come back at once would not make room.
+            // The leader is overloaded, so an immediate retry would not help.
             Ok(Wire::Limited) => Self::Failed(IngestError::Overloaded(format!("node {node}: {why}"))),
             Ok(Wire::Unknown) => not_now(Setback::Unknown, None, why),
-            // A node that is broken gives its shards away.
+            // An internal error is retryable too: a broken node gives up its shards.
             Ok(Wire::Unavailable | Wire::NotFound | Wire::Internal) | Err(_) => {
                 not_now(Setback::Unavailable, None, why)
             }
@@ -82,7 +81,7 @@ impl Answer {
     }
 }
 
-/// An outcome as an answer between nodes.
+/// Encodes an outcome as an RPC response.
 pub fn reply(outcome: &WriteOutcome) -> AppendReply {
     let rejected =
         outcome.rejected.iter().map(|(reason, samples)| Rejected { reason: reason.as_str().into(), samples });
@@ -100,10 +99,10 @@ pub fn reply(outcome: &WriteOutcome) -> AppendReply {
 }
 
 fn outcome_of(reply: &AppendReply) -> Result<WriteOutcome, Malformed> {
-    let reason = |name: &str| Reason::named(name).ok_or(Malformed { what: "reason of a rejection", at: 0 });
+    let reason = |name: &str| Reason::named(name).ok_or(Malformed { what: "rejection reason", at: 0 });
     let mut rejected = Rejections::default();
     if !reply.rejected.is_empty() {
-        // Counts nothing, so that it is the first example whatever the order of the counts.
+        // Add the example first, with a count of zero, so that it is kept regardless of the order of the counts.
         rejected.add(reason(&reply.example_reason)?, 0, || reply.example.clone());
     }
     for counted in &reply.rejected {
@@ -113,7 +112,7 @@ fn outcome_of(reply: &AppendReply) -> Result<WriteOutcome, Malformed> {
     Ok(WriteOutcome { samples, histograms, exemplars, rejected, ..WriteOutcome::default() })
 }
 
-/// Why rows were not taken, as an answer between nodes.
+/// Encodes an error as an RPC failure.
 pub fn failure(e: &IngestError) -> Failure {
     let kind = match e {
         IngestError::Raft(e) => return Failure::from(e),
@@ -129,7 +128,7 @@ pub fn failure(e: &IngestError) -> Failure {
     refusal(kind, e.to_string())
 }
 
-/// A failure without a leader.
+/// Builds an RPC failure without a leader hint.
 pub fn refusal(kind: Wire, message: String) -> Failure {
     Failure { kind: kind.into(), message, leader_replica: 0, leader_node: 0 }
 }

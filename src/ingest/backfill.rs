@@ -1,10 +1,14 @@
-//! A request with samples that are older than those of live senders: judged as a whole, and stored oldest first.
+//! Backfill: a request with samples older than live ones is checked as a unit and stored oldest first.
 //!
-//! *Invariants:* all samples of a request are judged by one fact, the newest sample stored of the tenant, wherever their series
-//! hash. A sample that is stored with its value is not late, so a request whose answer was lost can be repeated. Stored
-//! samples of a request are never further ahead of the others than samples may be late, so one that failed half-way can be, too.
+//! *Invariants:*
+//! - Lateness is measured against the tenant's newest stored sample, regardless of the shard a series hashes to.
+//! - A sample that is already stored with the same value is not late, so a request whose response was lost can be
+//!   retried.
+//! - The stored samples of a request are never ahead of its other samples by more than the allowed lateness, so a
+//!   request that failed half-way can be retried too.
 //!
-//! *Not here:* requests without such samples (`pipeline`), blocks of history (`history`), order within a series (`head`).
+//! *Not here:* requests with only live samples (`pipeline`), history blocks (`history`), order within a series
+//! (`head`).
 
 use super::admit::shown;
 use super::outcome::{Reason, Rejections, WriteOutcome};
@@ -13,13 +17,13 @@ use crate::config::Limits;
 use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
-/// A sample that is no older is never late, whatever a tenant's window says: senders fall behind, and start again.
+/// Samples up to this age are never late, regardless of the tenant's out-of-order window: senders lag and restart.
 const LIVE_MS: i64 = 3_600_000;
-/// Samples that are older go into the tenant's table without passing through the heads.
+/// Older samples bypass the heads and go directly into the tenant's table.
 const HISTORY_MS: i64 = 12 * WINDOW_MS;
-/// How much more than the node that took a request its shards' leaders allow: their clocks and moments differ.
+/// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
 const SLACK_MS: i64 = 5_000;
-/// Samples that were computed here are stored within that time, by clocks that differ a little.
+/// Covers the time needed to store locally computed samples, and small clock differences.
 const MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
@@ -27,23 +31,23 @@ pub fn reach_ms(limits: &Limits) -> i64 {
     (limits.out_of_order_time_window.as_millis() as i64).max(LIVE_MS)
 }
 
-/// How far behind leaders take it.
+/// The lateness that shard leaders accept, milliseconds.
 pub fn reach_of_leaders_ms(limits: &Limits) -> i64 {
     reach_ms(limits).saturating_add(SLACK_MS)
 }
 
-/// A request without older samples needs no look at what is stored: nothing of it is late, and none of it is history.
+/// The oldest live timestamp. Live samples are neither late nor history, so they need no lookup of stored data.
 pub fn live_from(now: i64, limits: &Limits) -> i64 {
     now.saturating_sub(reach_ms(limits)).max(window_start(now - HISTORY_MS))
 }
 
-/// Nothing older goes into heads, at whatever moment `now` was read in the last hours, milliseconds.
+/// A lower bound on the timestamps that enter heads, milliseconds. It holds even if `now` is a few hours stale.
 pub fn oldest_in_heads(now: i64) -> i64 {
     window_start(now - HISTORY_MS) - 2 * WINDOW_MS
 }
 
 impl Ingest {
-    /// Stores a batch that has samples older than `reach_ms` before `now`.
+    /// Stores a batch that has samples older than [`live_from`].
     pub(super) async fn backfill(
         &self,
         tenant: &TenantId,
@@ -71,7 +75,7 @@ impl Ingest {
         if let Some(oldest) = history.times().min() {
             match self.store_history(tenant, history).await {
                 Ok(stored) => outcome.merge(&stored),
-                // With the rest stored the history would be late when the request is repeated.
+                // Storing the rest would make the history late when the request is retried.
                 Err(e) if rest.times().max().is_some_and(|newest| oldest < newest.min(now) - reach) => return Err(e),
                 Err(e) => failure = Some(e),
             }
@@ -83,14 +87,14 @@ impl Ingest {
             outcome.merge(&self.without_repeated(tenant, &part, appended).await?);
             rest = rest.part(|t| t > end);
         }
-        // Exemplars that came without a sample.
+        // Store metadata, and exemplars that arrived without a sample.
         if !(metadata.is_empty() && rest.exemplars.is_empty()) {
             outcome.merge(&self.append(tenant, &Batch { metadata, ..rest }).await?);
         }
         failure.map_or(Ok(outcome), Err)
     }
 
-    /// Stores samples in the tenant's table, but for those at whose times it holds some already.
+    /// Writes samples to the tenant's table, skipping timestamps that it already holds.
     async fn store_history(&self, tenant: &TenantId, history: Batch) -> Result<WriteOutcome, IngestError> {
         let known = self.without_flushed(tenant, &history).await;
         let (new, mut outcome) = known.unwrap_or((history, WriteOutcome::default()));
@@ -108,7 +112,8 @@ impl Ingest {
         Ok(WriteOutcome { samples, histograms, exemplars, ..WriteOutcome::default() })
     }
 
-    /// Stores results of queries, none of which is late. Those too old for the heads go into the tenant's table.
+    /// Stores query results, which are never rejected as late. Results too old for the heads go into the tenant's
+    /// table.
     pub async fn store_computed(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
         let border = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + MARGIN_MS;
         let (history, mut live) = (batch.part(|t| t < border), batch.part(|t| t >= border));
@@ -122,16 +127,16 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Whether a tenant has samples after a time only because this node stores its own metrics for it. They say what the clock of
-    /// this machine shows, and where no other node could say that it is wrong, nobody's samples are late by it: like history
-    /// they go into the table.
+    /// Whether a tenant's only samples after `time` come from self-monitoring in a single-node cluster. They carry the
+    /// local clock, which no other node can verify, so they must not make other samples late. Such samples go into the
+    /// table, like history.
     fn is_newest_by_own_metrics(&self, tenant: &TenantId, time: i64) -> bool {
         let own = &self.config.self_monitoring;
         let is_own = own.enabled && own.owner() == *tenant && self.is_alone();
         is_own && self.senders.newest(self.clock.monotonic()).is_some_and(|sent| sent < time)
     }
 
-    /// Takes out of `batch` what is late. Samples that are stored already are taken out, too, and count as stored.
+    /// Removes late samples from `batch`. They count as stored if they are already stored, and as rejected otherwise.
     async fn without_late(
         &self,
         tenant: &TenantId,
@@ -164,8 +169,8 @@ impl Ingest {
         Ok(())
     }
 
-    /// Corrects what became of a part of a request if shards found some of it late: the same request may be under way through another
-    /// node, and ahead.
+    /// Corrects the outcome if shards rejected samples as late although all are stored. This happens when a retry of
+    /// the same request is further ahead on another node.
     async fn without_repeated(
         &self,
         tenant: &TenantId,
@@ -180,7 +185,7 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Those of some late samples that are not stored.
+    /// Returns the samples of `late` that are not stored.
     async fn not_stored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
         let stored = self.stored_at(tenant, late).await.map_err(IngestError::Stored)?;
         Ok(stored.map_or_else(|| late.clone(), |stored| stored.missing(late)))

@@ -1,9 +1,9 @@
-//! Bytes of log entries: little-endian fixed numbers, LEB128 varints, length-prefixed text.
+//! Encoding primitives for log entries: little-endian fixed-width numbers, LEB128 varints, length-prefixed strings.
 //!
-//! *Invariants:* a [`Reader`] never reads past its buffer and never allocates from a length it has not checked against
-//! what is left.
+//! *Invariants:* a [`ByteReader`] never reads past its buffer, and checks a length against the remaining bytes before
+//! it is used for an allocation.
 //!
-//! *Not here:* what the bytes mean (`ingest::entry`).
+//! *Not here:* the entry format (`ingest::entry`).
 
 /// Appends a LEB128 varint.
 pub fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
@@ -24,19 +24,19 @@ pub fn put_f64(buf: &mut Vec<u8>, v: f64) {
     buf.extend_from_slice(&v.to_bits().to_le_bytes());
 }
 
-/// Appends length and bytes of a text.
+/// Appends a length-prefixed string.
 pub fn put_str(buf: &mut Vec<u8>, text: &str) {
     put_varint(buf, text.len() as u64);
     buf.extend_from_slice(text.as_bytes());
 }
 
-/// The bytes are not what a writer of this format produces.
+/// The input is not valid in this format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what} at byte {at}")]
 pub struct Malformed {
-    /// What was being read.
+    /// Name of the field being read.
     pub what: &'static str,
-    /// How many bytes were left to read.
+    /// Byte offset of the error.
     pub at: usize,
 }
 
@@ -48,7 +48,6 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, len: bytes.len() }
     }
@@ -58,24 +57,22 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// What was not read yet.
+    /// The bytes not read yet.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The error of finding something else than `what` here.
+    /// An error for the field `what` at the current offset.
     pub fn malformed(&self, what: &'static str) -> Malformed {
         Malformed { what, at: self.len - self.rest.len() }
     }
 
-    /// One byte.
     pub fn byte(&mut self, what: &'static str) -> Result<u8, Malformed> {
         let (first, rest) = self.rest.split_first().ok_or(self.malformed(what))?;
         self.rest = rest;
         Ok(*first)
     }
 
-    /// A varint.
     pub fn varint(&mut self, what: &'static str) -> Result<u64, Malformed> {
         let mut n = 0u64;
         for (i, b) in self.rest.iter().take(10).enumerate() {
@@ -88,13 +85,13 @@ impl<'a> Reader<'a> {
         Err(self.malformed(what))
     }
 
-    /// A zigzag varint.
     pub fn zigzag(&mut self, what: &'static str) -> Result<i64, Malformed> {
         let n = self.varint(what)?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    /// A number of things that each take at least one byte, so that it can be trusted for an allocation.
+    /// Reads a count of items of at least one byte each. It is checked against the remaining bytes, so it is safe to
+    /// allocate from.
     pub fn count(&mut self, what: &'static str) -> Result<usize, Malformed> {
         let n = self.varint(what)?;
         if n > self.rest.len() as u64 {
@@ -103,20 +100,19 @@ impl<'a> Reader<'a> {
         Ok(n as usize)
     }
 
-    /// `n` bytes.
     pub fn take(&mut self, n: usize, what: &'static str) -> Result<&'a [u8], Malformed> {
         let (taken, rest) = self.rest.split_at_checked(n).ok_or(self.malformed(what))?;
         self.rest = rest;
         Ok(taken)
     }
 
-    /// Length and bytes, as a reader of their own.
+    /// Reads a length-prefixed byte range as a nested reader.
     pub fn part(&mut self, what: &'static str) -> Result<Reader<'a>, Malformed> {
         let n = self.count(what)?;
         Ok(Reader::new(self.take(n, what)?))
     }
 
-    /// A length-prefixed text.
+    /// Reads a length-prefixed string.
     pub fn str(&mut self, what: &'static str) -> Result<&'a str, Malformed> {
         let n = self.count(what)?;
         std::str::from_utf8(self.take(n, what)?).map_err(|_| self.malformed(what))
@@ -128,7 +124,7 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(bytes))
     }
 
-    /// A float by its bits.
+    /// Reads a float from its bit pattern.
     pub fn f64(&mut self, what: &'static str) -> Result<f64, Malformed> {
         Ok(f64::from_bits(self.u64(what)?))
     }

@@ -1,13 +1,21 @@
-//! One request to all shards: splits a batch by series hash, appends in parallel where each shard is led, adds up what
-//! became of it.
+//! Distributes a request to its shards and merges their outcomes.
 //!
-//! *Invariants:* every row goes to exactly one shard: the one that owns its hash in the first epoch in which that shard is
-//! not sealed. So whoever reads a shard that is not sealed misses nothing of its series, also if it does not know of a
-//! later epoch. A request is acknowledged only when all its shards have. A shard's rows are sent again, whole, until one
-//! attempt is answered: only that attempt is counted, and what an earlier one may have stored is stored once.
+//! *Terms:* a *part* is a request's rows for one shard ([`ShardRows`]).
 //!
-//! *Not here:* decoding and limits (`ingest::decode`, `ingest::admit`), what a shard does (`ingest::ingester`), whom to ask
-//! (`ingest::route`).
+//! *Flow:*
+//! 1. Split the batch by series hash, using the oldest live epoch.
+//! 2. Deliver the parts to their leaders in parallel, retrying until the deadline.
+//! 3. Split the parts of sealed shards again, using the next epoch.
+//!
+//! *Invariants:*
+//! - Every row goes to exactly one shard: the owner of its hash in the first epoch in which that owner is not sealed. A
+//!   reader of an unsealed shard therefore misses no sample of its series, even if it has not seen a later epoch.
+//! - A request is acknowledged only after all its shards have acknowledged it.
+//! - A part is resent in full until an attempt returns an outcome. Only that attempt is counted, and rows stored by
+//!   earlier attempts are not duplicated.
+//!
+//! *Not here:* decoding and limits (`ingest::decode`, `ingest::admit`), appending to a shard (`ingest::ingester`),
+//! choosing a node (`ingest::route`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -35,20 +43,20 @@ use crate::raft::GroupId;
 
 /// Part lists kept for reuse.
 const SPARE: usize = 32;
-/// Of the time a request has, the part that one node may take to answer.
+/// One attempt may take the request's timeout divided by this.
 const ANSWER_SHARE: u32 = 3;
-/// A node that has given no sign of life for so long is not waited for: a machine that hangs does not say so.
+/// An attempt is abandoned if its node has not responded to probes for this long: a hung machine returns no error.
 const SILENT: Duration = Duration::from_millis(750);
-/// How often that is looked at while a node is asked, and whether another one leads by now.
+/// How often a pending attempt checks that its node is still reachable and still the leader.
 const LOOK: Duration = Duration::from_millis(50);
-/// How long rows wait for the shard map that their shards belong to.
+/// How long to wait before checking again for the next epoch's shard map.
 const MAP_PAUSE: Duration = Duration::from_millis(20);
 
 /// Sends rows to a node.
 pub type SendRows =
     Arc<dyn Fn(NodeId, AppendRequest) -> BoxFuture<'static, Result<AppendReply, PeerError>> + Send + Sync>;
 
-/// Sends rows over the connections to the other nodes, for senders that look for leaders for `timeout`.
+/// Sends rows over the peer connections. `timeout` is the timeout of the entire request.
 pub fn over(peers: Peers, timeout: Duration) -> SendRows {
     Arc::new(move |node, request| {
         let peers = peers.clone();
@@ -56,30 +64,26 @@ pub fn over(peers: Peers, timeout: Duration) -> SendRows {
     })
 }
 
-/// What the distributor knows and uses.
+/// The distributor's dependencies.
 pub struct Ways {
-    /// This node.
     pub me: NodeId,
-    /// The shard map.
+    /// Provides the shard map and placements.
     pub views: Views,
     /// The replicas of this node.
     pub shards: Shards,
-    /// To the other nodes.
     pub send: SendRows,
-    /// Signs of life of the other nodes.
+    /// Probe results of the other nodes.
     pub pulses: Pulses,
-    /// How long a request's rows look for the leaders of their shards.
+    /// Time limit for delivering a request to its shard leaders, including retries.
     pub timeout: Duration,
-    /// For the timeout.
     pub clock: Arc<dyn Clock>,
-    /// For the pauses.
+    /// Provides jitter for the backoff.
     pub rng: Arc<dyn Rng>,
-    /// Figures.
     pub metrics: Metrics,
 }
 
 impl Ways {
-    /// What a limit of series over all shards comes to on this node, which counts those of its replicas.
+    /// This node's share of a cluster-wide series limit, in proportion to the shards it has replicas of.
     pub fn share_of(&self, limit: u64) -> u64 {
         let map = self.views.current().shard_map;
         let here = self.shards.all().iter().filter(|shard| shard.epoch == map.epoch).count() as u64;
@@ -88,7 +92,7 @@ impl Ways {
     }
 }
 
-/// Rows of one shard.
+/// Indexes of the batch rows that belong to one shard.
 #[derive(Default)]
 struct Part {
     rows: Vec<u32>,
@@ -101,44 +105,42 @@ impl Part {
     }
 }
 
-/// A part on its way to a leader elsewhere.
+/// Progress of forwarding a part to a remote leader.
 #[derive(Default)]
 struct Parcel {
-    /// Whether the rows of known series were sent by their ids.
+    /// Whether sending the known series by id was attempted.
     tried_known: bool,
-    /// What became of those, if the leader took them.
+    /// The outcome of the rows sent by id, if the leader accepted them.
     stored: WriteOutcome,
-    /// What is left then.
+    /// The rows that still have to be sent with labels.
     rest: Option<Part>,
-    /// That, with its labels.
+    /// The encoding of those rows, cached for retries.
     packed: Option<Packed>,
 }
 
-/// What became of a part.
+/// The result of delivering a part, after all retries.
 enum Delivered {
     Stored(WriteOutcome),
-    /// Its shard takes nothing any more: the next epoch does.
+    /// The shard is sealed; the rows belong to the next epoch.
     Moved,
 }
 
 /// Sends rows to their shards.
 pub struct Distributor {
-    /// What it uses.
     pub ways: Ways,
     hints: Hints,
-    /// Shards that take nothing any more, of epochs that are not forgotten yet.
+    /// Shards known to be sealed, in epochs that are not retired yet.
     sealed: RwLock<HashSet<GroupId>>,
     /// Emptied part lists of finished requests, so that splitting does not allocate.
     spare: Mutex<Vec<Vec<Part>>>,
 }
 
 impl Distributor {
-    /// A distributor that knows no leader elsewhere yet.
     pub fn new(ways: Ways) -> Self {
         Self { ways, hints: Hints::default(), sealed: RwLock::default(), spare: Mutex::new(Vec::new()) }
     }
 
-    /// Stores a request's rows; comes back when they are durable, or with the first error of a shard.
+    /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: Request<'_>) -> Result<WriteOutcome, IngestError> {
         let deadline = self.ways.clock.monotonic() + self.ways.timeout;
         let mut outcome = WriteOutcome::default();
@@ -169,14 +171,14 @@ impl Distributor {
             let next = self.ways.views.current().epochs.iter().find(|next| next.epoch > map.epoch).copied();
             match next {
                 Some(next) => map = next,
-                // It is not known here yet; the deadline ends this.
+                // This node has not seen the next epoch yet. The deadline limits the wait.
                 None => tokio::time::sleep(MAP_PAUSE).await,
             }
             parts = self.split_part(request, map, &moved);
         }
     }
 
-    /// Has the leader of a shard store a part, whoever and wherever that is by now.
+    /// Delivers a part to the shard's current leader, following leader changes.
     async fn deliver(
         &self,
         request: Request<'_>,
@@ -206,7 +208,7 @@ impl Distributor {
                 Step::Send(node) => {
                     if !std::mem::replace(&mut parcel.tried_known, true)
                         && let Some(local) = &local
-                        // Apart, as below, so that it does not make every append larger.
+                        // Boxed, as below, to keep the future of every append small.
                         && let Some((taken, rest)) =
                             Box::pin(self.send_known(request, map, node, local, part, left)).await
                     {
@@ -234,7 +236,7 @@ impl Distributor {
                     parcel.stored.merge(&outcome);
                     return Ok(Delivered::Stored(parcel.stored));
                 }
-                // All of it is sent again: what was taken before is a repeat then, and counted once.
+                // The entire part is resent. Rows accepted earlier become duplicates and are counted once.
                 Answer::StaleEpoch => {
                     self.note_sealed(group);
                     return Ok(Delivered::Moved);
@@ -248,7 +250,7 @@ impl Distributor {
         }
     }
 
-    /// Whether a shard is known to take nothing any more.
+    /// Whether a shard is known to be sealed or its epoch retired.
     fn has_moved(&self, map: ShardMap, group: GroupId) -> bool {
         self.sealed.read().contains(&group) || !self.ways.views.current().epochs.contains(&map)
     }
@@ -263,8 +265,8 @@ impl Distributor {
         sealed.insert(group);
     }
 
-    /// What this node knows of where a shard is led. Nothing is looked up if that is here, unless somebody refused: a leader that
-    /// cannot write may have been replaced, and cannot note it.
+    /// Collects the nodes that may lead a shard. A local leader skips the lookups unless an attempt has failed: a
+    /// leader that cannot write may have been replaced without being able to record it.
     pub(super) fn known(&self, group: GroupId, local: Option<&Shard>, is_refused: bool) -> Known {
         let me = self.ways.me;
         let leads_here = local.is_some_and(|shard| shard.group.is_leader());
@@ -276,14 +278,14 @@ impl Distributor {
         let placed = state.groups.get(&group).map(|placement| placement.replicas.values().copied().collect::<Vec<_>>());
         let mut placed = placed.unwrap_or_default();
         if let [only] = placed[..] {
-            // It may still be on its way there.
+            // The only replica may still be moving to that node.
             placed.extend(state.nodes.keys().filter(|node| **node != only));
         }
         Known { me, leads_here, followed, hint: self.hints.get(group), placed }
     }
 
-    /// Sends the rows whose series the replica here knows, by their ids: the leader neither reads labels nor looks anything
-    /// up. Answers what became of them and what has to be sent with labels; `None` if the leader did not take them.
+    /// Sends the rows of series in the local replica by id, which saves the leader parsing and looking up labels.
+    /// Returns their outcome and the rows that must be sent with labels, or `None` if the leader did not accept them.
     async fn send_known(
         &self,
         request: Request<'_>,
@@ -293,7 +295,7 @@ impl Distributor {
         part: &Part,
         left: Duration,
     ) -> Option<(WriteOutcome, Part)> {
-        // The leader judges these by their order, which needs their labels.
+        // With `in_order_ms`, the leader checks the order within each series, which needs the labels.
         let known = request.in_order_ms.is_none().then(|| local.known_rows(request, &part.rows))??;
         let append = AppendRequest {
             group: local.group.id().0,
@@ -333,7 +335,8 @@ impl Distributor {
         }
     }
 
-    /// A node's answer; `None` if it does not come in time, the node falls silent, or the local replica follows another leader.
+    /// Waits for a node's response. Returns `None` on timeout, if the node becomes unreachable, or if the local replica
+    /// starts following another leader.
     async fn unless_gone<T>(
         &self,
         node: NodeId,
@@ -362,7 +365,7 @@ impl Distributor {
         }
     }
 
-    /// Notes what an answer of another node says about who leads.
+    /// Updates the leader hint and the metrics from a remote attempt.
     fn learn(&self, group: GroupId, node: NodeId, answer: &Answer, rows: usize) {
         match answer {
             Answer::Stored(_) => {
@@ -378,7 +381,7 @@ impl Distributor {
     fn not_taken(&self, shard: ShardId, attempts: Attempts) -> IngestError {
         let state = self.ways.views.current();
         let said = |(node, why)| format!("{}: {why}", state.name_of(node));
-        let last = attempts.last.map_or_else(|| "nobody is known to lead it".into(), said);
+        let last = attempts.last.map_or_else(|| "no known leader".into(), said);
         IngestError::NotTaken { shard, waited: self.ways.timeout, attempts: attempts.refusals, last }
     }
 
@@ -403,7 +406,7 @@ impl Distributor {
         Ok(parts)
     }
 
-    /// As [`Self::split`], for some of the rows.
+    /// Like [`Self::split`], for a subset of the rows.
     fn split_part(&self, request: Request<'_>, map: ShardMap, some: &Part) -> Vec<Part> {
         let mut parts = self.parts(map);
         for i in &some.rows {
@@ -429,14 +432,14 @@ impl Distributor {
     }
 }
 
-/// Has the replica of this node store a part, within the time that is left.
+/// Appends a part to the local replica within the remaining time.
 async fn append_here(local: &Shard, request: Request<'_>, part: &Part, left: Duration) -> Answer {
     let append = local.append(request, &part.rows, &part.metadata);
     tokio::time::timeout(left, append).await.map_or_else(|_| no_answer(left), Answer::here)
 }
 
 fn no_answer(after: Duration) -> Answer {
-    let why = format!("no answer within {:.1} s", after.as_secs_f64());
+    let why = format!("no response within {:.1} s", after.as_secs_f64());
     Answer::NotNow { setback: Setback::NoAnswer, leader: None, why }
 }
 

@@ -1,8 +1,8 @@
-//! A shard's log entries: what its leader proposes and every replica applies.
+//! A shard's log entries, proposed by its leader and applied by every replica.
 //!
-//! *Invariants:* an entry says everything `apply` needs (the out-of-order limit of the tenant too), so that applying
-//! depends on entry and state alone. A series the shard knows is named by its id; labels appear only for series the
-//! leader has not seen applied. Bytes: `format.md`.
+//! *Invariants:* an entry contains everything `apply` needs, including the tenant's out-of-order limit, so applying
+//! depends only on the entry and the state. Existing series are referenced by id; labels appear only for series the
+//! leader has not applied yet. See also `format.md`.
 //!
 //! *Not here:* resolving labels to ids (`ingest::ingester`), applying (`ingest::shard`).
 
@@ -18,10 +18,10 @@ const CLOSE: u8 = 2;
 const FLUSHED: u8 = 3;
 const SEAL: u8 = 4;
 
-/// A series as an append names it.
+/// A reference to a series within a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeriesRef {
-    /// Its id in the head.
+    /// The series id in the head.
     Known(u32),
     /// Index into the section's own list of label sets.
     New(u32),
@@ -43,7 +43,7 @@ impl SeriesRef {
 
 /// Collects the rows of one request for one shard; becomes one section of an append.
 ///
-/// Rows keep the order in which they were pushed; verdicts name them by position: floats first, then histograms.
+/// Rows keep their insertion order. Verdicts refer to them by position: floats first, then histograms.
 #[derive(Debug, Default)]
 pub struct SectionBuilder {
     new_series: Vec<u8>,
@@ -64,13 +64,13 @@ pub struct SectionBuilder {
 }
 
 impl SectionBuilder {
-    /// A section with room for the usual bytes of `floats` floats of known series.
+    /// Preallocates the typical size of `floats` float samples of known series.
     pub fn for_floats(floats: usize) -> Self {
         let room = |bytes_each| Vec::with_capacity(floats * bytes_each);
         Self { refs: room(3), times: room(1), values: room(8), ..Self::default() }
     }
 
-    /// Names a series by its labels; the answer is how rows refer to it.
+    /// Declares a series by its labels and returns the reference for its rows.
     pub fn new_series(&mut self, hash: u64, canonical: &str) -> SeriesRef {
         self.new_series.extend_from_slice(&hash.to_le_bytes());
         put_str(&mut self.new_series, canonical);
@@ -78,7 +78,7 @@ impl SectionBuilder {
         SeriesRef::New(self.new_count as u32 - 1)
     }
 
-    /// Number of series named by their labels.
+    /// Number of series declared by their labels.
     pub fn new_series_count(&self) -> u64 {
         self.new_count
     }
@@ -93,7 +93,6 @@ impl SectionBuilder {
         self.rows() + self.exemplar_count + self.metadata_count == 0
     }
 
-    /// Adds a float.
     pub fn float(&mut self, series: SeriesRef, row: &SampleRow) {
         let code = series.code();
         put_zigzag(&mut self.refs, code - self.last.0);
@@ -110,7 +109,6 @@ impl SectionBuilder {
         self.floats += 1;
     }
 
-    /// Adds a native histogram.
     pub fn histogram(&mut self, series: SeriesRef, row: &HistogramRow) {
         put_varint(&mut self.histograms, series.code() as u64);
         put_zigzag(&mut self.histograms, row.t);
@@ -119,7 +117,6 @@ impl SectionBuilder {
         self.histogram_count += 1;
     }
 
-    /// Adds an exemplar.
     pub fn exemplar(&mut self, series: SeriesRef, row: &ExemplarRow) {
         put_varint(&mut self.exemplars, series.code() as u64);
         put_zigzag(&mut self.exemplars, row.t);
@@ -128,7 +125,6 @@ impl SectionBuilder {
         self.exemplar_count += 1;
     }
 
-    /// Adds metadata of a metric.
     pub fn metadata(&mut self, row: &MetadataRow) {
         put_str(&mut self.metadata, &row.metric);
         self.metadata.push(row.kind as u8);
@@ -192,9 +188,9 @@ fn put_counted(out: &mut Vec<u8>, count: u64, part: &[u8]) {
     put_part(out, part);
 }
 
-/// One entry of several sections: concurrent appends to a shard travel together.
+/// Builds one entry from several sections, so that concurrent appends to a shard are replicated together.
 pub fn append_entry<'a>(sections: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Bytes {
-    // All room at once: the log keeps recent entries in memory, with what was reserved beyond their end.
+    // Size the buffer up front: the log caches recent entries, including their spare capacity.
     let room = sections.clone().map(|section| section.len() + 5).sum::<usize>() + 7;
     let mut out = Vec::with_capacity(room);
     out.extend_from_slice(&[VERSION, APPEND]);
@@ -212,8 +208,8 @@ pub fn close_entry(window_start: i64) -> Bytes {
     out.into()
 }
 
-/// The entry that says what of the shard is in the table: everything closed as `sequence`; `tables` names, by tenant,
-/// the catalog version that holds it.
+/// The entry that marks all windows closed up to `sequence` as flushed. `tables` lists the catalog version that holds
+/// them, by tenant.
 pub fn flushed_entry(sequence: u64, tables: &[(String, u64)]) -> Bytes {
     let mut out = vec![VERSION, FLUSHED];
     put_varint(&mut out, sequence);
@@ -225,7 +221,7 @@ pub fn flushed_entry(sequence: u64, tables: &[(String, u64)]) -> Bytes {
     out.into()
 }
 
-/// The entry after which the shard takes no samples anymore: its epoch has ended.
+/// The entry that seals a shard at the end of its epoch.
 pub fn seal_entry() -> Bytes {
     Bytes::from_static(&[VERSION, SEAL])
 }
@@ -242,12 +238,12 @@ pub enum Command<'a> {
     },
     /// A closed window is in the table.
     Flushed {
-        /// Flush sequence given when it was closed.
+        /// The flush sequence assigned when the window was closed.
         sequence: u64,
         /// Catalog version by tenant.
         tables: Vec<(String, u64)>,
     },
-    /// Take no samples anymore.
+    /// Stop accepting samples.
     Seal,
 }
 
@@ -277,8 +273,7 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Checks a section that another node made, before it may become part of an entry: all of it can be read, and it makes no
-/// series.
+/// Validates a section from another node before it enters the log: it must decode completely and create no series.
 pub fn check_known(section: &[u8]) -> Result<(), Malformed> {
     let section = Section::decode(Reader::new(section))?;
     if section.new_count > 0 || crate::model::TenantId::new(section.tenant).is_err() {
@@ -290,7 +285,7 @@ pub fn check_known(section: &[u8]) -> Result<(), Malformed> {
     section.metadata().try_for_each(|row| row.map(drop))
 }
 
-/// A section with another limit of lateness: what `lateness` makes of its tenant and the one it has.
+/// Replaces a section's out-of-order limit with the result of `lateness(tenant, current limit)`.
 pub fn with_lateness(section: Vec<u8>, lateness: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
     let mut r = Reader::new(&section);
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
@@ -308,7 +303,6 @@ pub fn with_lateness(section: Vec<u8>, lateness: impl FnOnce(&str, i64) -> i64) 
 /// One request's rows for one shard.
 #[derive(Debug)]
 pub struct Section<'a> {
-    /// Whose they are.
     pub tenant: &'a str,
     /// How far behind the tenant's newest sample a sample may be, milliseconds.
     pub out_of_order_ms: i64,
@@ -328,7 +322,7 @@ pub struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    /// Reads a section; its rows are read when they are asked for.
+    /// Parses the layout of a section. Its rows are decoded lazily.
     pub(super) fn decode(mut r: Reader<'a>) -> Result<Self, Malformed> {
         let tenant = r.str("tenant")?;
         let out_of_order_ms = r.varint("out-of-order limit")? as i64;
@@ -362,12 +356,11 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// Number of floats.
     pub fn float_count(&self) -> usize {
         self.floats
     }
 
-    /// Hash and canonical labels of each series named by its labels, in order of [`SeriesRef::New`].
+    /// Hash and canonical labels of each declared series, in the index order of [`SeriesRef::New`].
     pub fn new_series(&self) -> impl Iterator<Item = Result<(u64, &'a str), Malformed>> + use<'a> {
         let mut r = self.new_series.clone();
         (0..self.new_count).map(move |_| Ok((r.u64("series hash")?, r.str("series labels")?)))

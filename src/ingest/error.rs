@@ -1,9 +1,8 @@
-//! What can go wrong on the way of a sample, beyond samples that are refused.
+//! Errors of the write path, as opposed to rejections of individual samples.
 //!
-//! *Invariants:* nothing of a request that failed with one of these was acknowledged; what of it was stored is stored
-//! once, also when the sender repeats it.
+//! *Invariants:* no part of a failed request is acknowledged. Samples that it did store are not duplicated by a retry.
 //!
-//! *Not here:* refused samples (`ingest::outcome`).
+//! *Not here:* rejected samples (`ingest::outcome`).
 
 use std::time::Duration;
 
@@ -17,106 +16,92 @@ use crate::{block, chunk, store};
 /// Why a request or a flush failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IngestError {
-    /// The body is no write request.
+    /// The body is not a valid write request.
     #[error("decode request: {0}")]
     Decode(String, Kind),
-    /// The node is over a limit of memory or backlog.
+    /// The node is over a memory or backlog limit.
     #[error("{0}")]
     Overloaded(String),
-    /// A tenant is over a rate of its limits.
-    #[error("{what} come faster than {setting} ({per_second} a second): send again in {wait_s} s")]
+    /// The tenant exceeded a rate limit.
+    #[error("rate of {what} exceeds {setting} ({per_second} per second): retry in {wait_s} s")]
     TooFast {
-        /// What comes too fast.
+        /// Either `"samples"` or `"requests"`.
         what: &'static str,
-        /// The limit.
+        /// Name of the limit's setting.
         setting: &'static str,
-        /// What it allows.
         per_second: f64,
-        /// When there will be room, seconds.
+        /// Seconds until a retry can be admitted.
         wait_s: u64,
-        /// Whether the answer is to be 429.
+        /// Whether to respond with 429 instead of 503.
         is_final: bool,
     },
-    /// The shard's group could not take it.
+    /// The shard's Raft group failed to append the entry.
     #[error("append to the log: {0}")]
     Raft(#[from] RaftError),
-    /// Series kept being retired while they were appended to.
-    #[error("append to shard {shard}: {series} series did not settle, repeat the request")]
-    Unsettled {
-        /// Which shard.
-        shard: ShardId,
-        /// How many series.
-        series: usize,
-    },
-    /// A shard answered what cannot be read.
-    #[error("read the answer of a shard: {0}")]
+    /// On every attempt, series were retired between resolving and applying.
+    #[error("append to shard {shard}: {series} series were repeatedly retired by flushes, retry the request")]
+    Unsettled { shard: ShardId, series: usize },
+    /// A shard's reply could not be decoded.
+    #[error("decode shard reply: {0}")]
     Reply(Malformed),
     /// A block could not be written.
     #[error("write a block: {0}")]
     Block(String, Kind),
-    /// The bucket refused.
+    /// A bucket operation failed.
     #[error("bucket: {0}")]
     Bucket(String, Kind),
-    /// No leader of a shard took its rows in time.
-    #[error("append to shard {shard}: not taken within {waited:?}, tried {attempts} times, last {last}")]
+    /// No leader of the shard accepted the rows in time.
+    #[error("append to shard {shard}: not accepted within {waited:?} after {attempts} attempts, last error: {last}")]
     NotTaken {
-        /// Which shard.
         shard: ShardId,
         /// The setting `write.timeout`.
         waited: Duration,
-        /// How many nodes were asked, each time it was asked.
+        /// Failed attempts, including repeated ones to the same node.
         attempts: u32,
-        /// What was tried last, and what came of it.
+        /// The node and error of the last attempt.
         last: String,
     },
-    /// The leader of a shard refused its rows, and would again.
+    /// The shard's leader rejected the rows permanently.
     #[error("append to shard {shard} on node {node}: {reason}")]
     Refused {
-        /// Which shard.
         shard: ShardId,
-        /// Its leader.
+        /// The node that leads the shard.
         node: NodeId,
-        /// What it said.
         reason: String,
     },
     /// There is no shard map on this node yet.
-    #[error("this node does not know the shards yet")]
+    #[error("this node has no shard map yet")]
     NoShards,
-    /// Meta could not be asked.
-    #[error("ask meta: {0}")]
+    /// A request to meta failed.
+    #[error("request to meta failed: {0}")]
     Meta(Error),
     /// Meta refused the commit of a flush.
     #[error("commit a flush of shard {shard}: {reason}")]
-    Commit {
-        /// Which shard.
-        shard: ShardId,
-        /// Meta's words.
-        reason: String,
-    },
-    /// The newest sample of the tenant, by which late ones are told, could not be read.
-    #[error("read what is stored of the tenant: {0}")]
+    Commit { shard: ShardId, reason: String },
+    /// The tenant's stored samples, which determine lateness, could not be read.
+    #[error("read the tenant's stored samples: {0}")]
     Stored(Error),
-    /// It is not known whether the samples of a replica of senders count.
-    #[error("elect a replica: {0}")]
+    /// The HA tracker could not determine the elected replica.
+    #[error("elect an HA replica: {0}")]
     Election(Error),
-    /// Samples older than heads take could not be written to the bucket.
+    /// Samples too old for the heads could not be written to the bucket.
     #[error("{0}")]
     History(String),
-    /// Only the clock of this node says that samples are from the future.
+    /// Samples appear to be in the future, but this node's clock is not verified yet.
     #[error("this node is still comparing its clock with the others")]
     ClockNotCompared,
-    /// The clock of this machine is probably wrong, and right samples would be refused by it.
+    /// The local clock is probably wrong and would cause valid samples to be rejected.
     #[error(
-        "the samples of {senders} senders are {seconds} s ahead of the clock of this machine, which is probably wrong: set it"
+        "the samples of {senders} senders are {seconds} s ahead of this machine's clock, which is probably wrong: set it"
     )]
     ClockDoubted {
         /// How many senders agree.
         senders: usize,
-        /// By how much.
+        /// How far the senders are ahead.
         seconds: i64,
     },
     /// The shard's epoch has ended: the rows belong to shards of the next.
-    #[error("the shard takes no samples anymore, its epoch has ended")]
+    #[error("the shard no longer accepts samples: its epoch has ended")]
     Ended,
     /// The node is shutting down.
     #[error("the node is stopping")]
@@ -124,7 +109,7 @@ pub enum IngestError {
 }
 
 impl IngestError {
-    /// When a sender is to come again, seconds, where that is known.
+    /// Seconds after which the sender should retry, if known.
     pub fn retry_after_s(&self) -> Option<u64> {
         if let Self::TooFast { wait_s, .. } = self { Some(*wait_s) } else { None }
     }
@@ -138,7 +123,7 @@ impl HasKind for IngestError {
             Self::TooFast { .. } => Kind::Unavailable,
             Self::Raft(e) => e.kind(),
             Self::Meta(e) => e.kind(),
-            // A sender is to come again, whatever kept this node from knowing.
+            // The sender should retry, regardless of the underlying cause.
             Self::Stored(_) | Self::History(_) | Self::ClockNotCompared | Self::ClockDoubted { .. } => {
                 Kind::Unavailable
             }

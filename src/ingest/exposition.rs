@@ -1,8 +1,8 @@
-//! OpenMetrics text, as this process writes it, as a batch: how the node ingests its own metrics.
+//! Parses this process's OpenMetrics output into a batch, so that the node can ingest its own metrics.
 //!
-//! *Invariants:* a line that cannot be read is an error naming it; nothing of the text is dropped silently.
+//! *Invariants:* an unparsable line is an error that quotes the line. No sample is dropped silently.
 //!
-//! *Not here:* scraping others: that is the work of Prometheus and its kin.
+//! *Not here:* scraping other targets, which is left to Prometheus and similar agents.
 
 use crate::model::labels::{is_legacy_metric_name, series_hash};
 use crate::model::{
@@ -62,7 +62,7 @@ fn read_comment(comment: &str, batch: &mut Batch) {
     }
 }
 
-/// `name{a="b"} 1`, an exemplar behind ` # ` ignored.
+/// Parses `name{a="b"} 1`, ignoring any exemplar after ` # `.
 fn read_sample(line: &str, target: &Labels) -> Option<(Labels, f64)> {
     let name_end = line.find(['{', ' '])?;
     let (name, mut rest) = line.split_at(name_end);

@@ -1,11 +1,23 @@
-//! From closed windows to the table: closes what is due, writes blocks, commits them, lets the heads forget.
+//! Flushes windows from the heads to the tenants' tables.
 //!
-//! *Invariants:* every step may be repeated: blocks are named by (epoch, shard, window, sequence) and their bytes; the
-//! commit is idempotent by (shard, sequence); a window leaves the head only after its commit is decided by meta's group.
-//! Windows of a shard are flushed in order of their sequence. Only a shard's leader flushes, and only what is durable on
-//! its own disk.
+//! *Terms:*
+//! - *sequence*: the number a shard assigns to a window generation when it closes it.
+//! - *late window*: a window that was already due when it received its samples.
 //!
-//! *Not here:* what a block looks like (`block`), how versions reach the bucket (`meta::copier`).
+//! *Flow:*
+//! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
+//! 2. Build one block per tenant and upload it.
+//! 3. Commit the blocks through meta.
+//! 4. Propose `Flushed`, which makes every replica drop the window.
+//!
+//! *Invariants:*
+//! - Every step can be repeated. Blocks are named by (epoch, shard, window, sequence) and their contents, and the
+//!   commit is idempotent by (shard, sequence).
+//! - A window is dropped from the head only after meta has committed its flush.
+//! - A shard's windows are flushed in sequence order.
+//! - Only a shard's leader flushes, and only data that is durable on its own disk.
+//!
+//! *Not here:* the block format (`block`), copying versions to the bucket (`meta::copier`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,38 +46,37 @@ use crate::store::Bucket;
 use crate::store::catalog::actions::TableSchema;
 use crate::store::layout::app_of;
 
-/// Least time between two closes for want of memory.
+/// Minimum time between two closes caused by memory pressure.
 const PRESSURE_PAUSE: Duration = Duration::from_secs(30);
 
-/// Longest a shard's group may take to decide a step. One without a majority would hold up the other shards; steps are repeated.
+/// Timeout for committing one flush step, so that a shard without a majority does not block the others. The step is
+/// retried later.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Windows in one head from which late ones are closed with every check: it holds only so many.
+/// Above this many windows in a head, every check closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
 
-/// How often the log is asked whether it is on disk.
+/// How often to check whether the log has been synced.
 const FLUSHED_POLL: Duration = Duration::from_millis(1);
 
-/// Files uploaded at a time.
 const UPLOADS: usize = 4;
 
-/// Settings of the flush.
 #[derive(Debug, Clone)]
 pub struct FlushOptions {
-    /// How often windows are closed that were due before they had samples.
+    /// How often late windows are closed.
     pub late_interval: Duration,
-    /// How long after its end a window takes late samples into its first generation, milliseconds.
+    /// How long after its end a window accepts late samples into its first generation, milliseconds.
     pub out_of_order_ms: i64,
-    /// Bytes of heads above which the oldest windows are closed before their time.
+    /// Head memory above which windows are closed early.
     pub pressure_bytes: u64,
 }
 
-/// When windows were last closed for a reason that holds again with the next samples.
+/// When windows were last closed for each recurring reason, to limit how often that happens.
 #[derive(Debug, Default)]
 pub struct Passes {
-    /// For want of memory.
+    /// The last close caused by memory pressure.
     pressed: Option<Duration>,
-    /// Because they were late.
+    /// The last close of late windows.
     late: Option<Duration>,
 }
 
@@ -73,28 +84,22 @@ pub struct Passes {
 pub struct Flusher {
     /// The shards of this node.
     pub shards: Shards,
-    /// Meta, which decides commits.
     pub meta: meta::Client,
-    /// What meta has decided.
     pub views: Views,
-    /// Where blocks go.
     pub bucket: Bucket,
     /// Columns of the tables.
     pub schema: TableSchema,
-    /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Settings.
     pub options: FlushOptions,
-    /// Figures.
     pub metrics: Metrics,
-    /// One pass at a time; what the last ones did.
+    /// Held during a pass, so that only one runs at a time.
     pub pass: Mutex<Passes>,
-    /// Asks for a pass before the next check.
+    /// Triggers a pass before the next scheduled check.
     pub wanted: Notify,
 }
 
 impl Flusher {
-    /// Checks every `interval`, or when asked; ends when dropped.
+    /// Runs a pass every `interval` and when triggered, until dropped.
     pub async fn run(self: Arc<Self>, interval: Duration) {
         loop {
             tokio::select! {
@@ -102,18 +107,18 @@ impl Flusher {
                 () = self.wanted.notified() => {}
             }
             if let Err(e) = self.flush_due().await {
-                tracing::debug!(error = %e, "flush will be repeated");
+                tracing::debug!(error = %e, "flush will be retried");
             }
         }
     }
 
-    /// Closes and flushes what is due by time or for want of memory.
+    /// Closes and flushes the windows that are due, by age or because of memory pressure.
     pub async fn flush_due(&self) -> Result<(), IngestError> {
         let mut last = self.pass.lock().await;
         let now = self.clock.now_ms();
         let monotonic = self.clock.monotonic();
         let is_over = |last: Option<Duration>, pause| last.is_none_or(|last| monotonic.saturating_sub(last) >= pause);
-        // What a close frees is seen only after its flush: closing again at once would only make small blocks.
+        // Memory is freed only after the flush, so closing again immediately would just produce small blocks.
         let pressed = if is_over(last.pressed, PRESSURE_PAUSE) { self.pressed() } else { BTreeSet::new() };
         if !pressed.is_empty() {
             last.pressed = Some(monotonic);
@@ -137,18 +142,18 @@ impl Flusher {
                 self.close(shard, &shard.windows_to_close(is_due)).await
             };
             if let Err(e) = closed.await {
-                // The others are not to wait for it.
+                // Carry on, so that this shard does not block the others.
                 tracing::warn!(shard = %shard.id, error = %e, "closing windows failed, trying again");
             }
         }
         let flushed = self.flush_closed().await;
-        // A shard that cannot be flushed keeps its own epoch, not the others.
+        // A shard that fails to flush must not keep other epochs from retiring.
         self.report_empty().await?;
         flushed
     }
 
-    /// Open windows that are to be closed for want of memory. None are if that would free little: what heads hold then is series
-    /// that are being written.
+    /// Open windows to close because of memory pressure. Returns none if a flush would free little, which means the
+    /// memory belongs to series that are still being written.
     fn pressed(&self) -> BTreeSet<(GroupId, i64)> {
         let (shards, mut memory, mut windows) = (self.shards.all(), Memory::default(), Vec::new());
         for shard in shards.iter() {
@@ -163,13 +168,13 @@ impl Flusher {
         relief.map_or_else(BTreeSet::new, |wanted| largest(windows, memory.samples_with(wanted)))
     }
 
-    /// Whether the shard is of an epoch that takes no more writes.
+    /// Whether the shard's epoch has been superseded.
     fn has_ended(&self, shard: &Shard) -> bool {
         let newest = self.views.current().shard_map.epoch;
         shard_of_group(shard.group.id()).is_some_and(|(epoch, _)| epoch < newest)
     }
 
-    /// Tells meta which shards of ended epochs hold nothing anymore; with the last one their epoch retires.
+    /// Reports the empty shards of ended epochs to meta, which retires an epoch once all its shards are empty.
     async fn report_empty(&self) -> Result<(), IngestError> {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_ended(s)) {
             let group = shard.group.id();
@@ -178,7 +183,7 @@ impl Flusher {
             }
             match self.meta.propose(Command::Emptied(group)).await.map_err(IngestError::Meta)? {
                 Answer::Refused(refusal) => {
-                    tracing::warn!(shard = %shard.id, %refusal, "an empty shard is not retired")
+                    tracing::warn!(shard = %shard.id, %refusal, "meta refused to retire an empty shard")
                 }
                 _ => tracing::info!(shard = %shard.id, group = group.0, "shard of an ended epoch is empty"),
             }
@@ -186,7 +191,7 @@ impl Flusher {
         Ok(())
     }
 
-    /// Closes every window and flushes it; the shards of which that is done.
+    /// Closes and flushes all windows of the shards led here. Returns the shards that were flushed completely.
     pub async fn flush_all(&self) -> Result<Vec<GroupId>, IngestError> {
         let _one = self.pass.lock().await;
         let mut closed = Vec::new();
@@ -196,7 +201,7 @@ impl Flusher {
             closed.push(Arc::clone(shard));
         }
         self.flush_closed().await?;
-        // One that was led elsewhere meanwhile was left to that node.
+        // If leadership moved meanwhile, the new leader finishes the flush.
         closed.retain(|shard| shard.state.read().ledger.closed.is_empty());
         Ok(closed.iter().map(|shard| shard.group.id()).collect())
     }
@@ -211,11 +216,11 @@ impl Flusher {
 
     async fn decide(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
         let decided = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
-        decided.map_err(|_| shard.group.unavailable("no majority took a step of the flush"))??;
+        decided.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
         Ok(())
     }
 
-    /// Flushes what is closed; a shard that fails does not hold up the others. Answers the first failure.
+    /// Flushes all closed windows. A failing shard does not block the others. Returns the first error.
     async fn flush_closed(&self) -> Result<(), IngestError> {
         let mut outcome = Ok(());
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
@@ -253,7 +258,7 @@ impl Flusher {
         let (shard_id, epoch) = (shard.id, shard.epoch);
         let work = async move { build(snapshot, name, shard_id, epoch, window, uploaded_ms) };
         let built = work::apart(work).await.map_err(|_| IngestError::Stopping)??;
-        // One for both: it says where the files are looked for.
+        // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);
         self.upload(&built, &schema).await?;
         crash::point("flush-uploaded");
@@ -267,7 +272,7 @@ impl Flusher {
         Ok(())
     }
 
-    /// The versions that hold a flush which meta decided before, perhaps for a leader that died.
+    /// Returns the table versions if meta has already committed this flush, perhaps for a leader that has since died.
     async fn decided(&self, shard: &Shard, sequence: u64) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
         self.meta.barrier().await?;
         let state = self.views.current();
@@ -281,7 +286,7 @@ impl Flusher {
         Ok(Some(state.tables.iter().filter_map(version).collect()))
     }
 
-    /// Lets every replica drop a window that the tables hold.
+    /// Proposes `Flushed`, so that every replica drops the window.
     async fn note(
         &self,
         shard: &Shard,
@@ -309,7 +314,7 @@ impl Flusher {
         stream::iter(puts).buffer_unordered(UPLOADS).try_collect().await
     }
 
-    /// Lets meta decide the versions that hold the window.
+    /// Commits the blocks through meta and returns the new table versions.
     async fn commit(
         &self,
         shard: &Shard,
@@ -331,7 +336,7 @@ impl Flusher {
             Answer::Committed(committed) => Ok(committed.versions.into_iter().collect()),
             Answer::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
             Answer::Done | Answer::Joined { .. } | Answer::Leased(_) => {
-                Err(IngestError::Commit { shard: shard.id, reason: "answered without versions".into() })
+                Err(IngestError::Commit { shard: shard.id, reason: "meta returned no table versions".into() })
             }
         }
     }

@@ -1,7 +1,7 @@
-//! One closed window as blocks: one per tenant, with the lines the catalog will carry.
+//! Builds the blocks of a closed window, one per tenant, with their catalog entries.
 //!
-//! *Invariants:* a block's name ends with a hash of its bytes, so an upload that is repeated or late overwrites files with
-//! themselves. What a window gives may change: exemplars are forgotten while it waits.
+//! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
+//! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
 //!
 //! *Not here:* uploading and committing (`ingest::flush`).
 
@@ -18,20 +18,18 @@ use crate::store::AddFile;
 use crate::store::catalog::actions::{BlockTags, FileStats};
 use crate::store::layout::DataFile;
 
-/// Resolution of what is flushed: the samples as they came.
+/// Flushed blocks hold samples at their original resolution.
 const RAW: &str = "raw";
 
 /// A tenant's block, ready to be uploaded.
 pub struct Built {
-    /// Whose.
     pub tenant: TenantId,
-    /// Catalog lines and contents.
+    /// Catalog entry and contents of each file.
     pub files: Vec<(AddFile, Bytes)>,
-    /// Samples inside.
     pub samples: u64,
 }
 
-/// Writes the blocks of a window; CPU work, for a blocking thread.
+/// Builds the blocks of a window. CPU-intensive: run it on a blocking thread.
 pub fn build(
     snapshot: WindowSnapshot,
     name: BlockName,
@@ -62,7 +60,7 @@ pub fn build(
     Ok(built)
 }
 
-/// The files of a block with the lines the catalog will carry.
+/// Pairs the files of a block with their catalog entries.
 pub(super) fn files_of(block: block::Block, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
     let stored = block.stored_name();
     let add = |file: BlockFile| {

@@ -1,7 +1,7 @@
-//! Samples that may have left the heads with a flush: repeated ones, and others of the same time.
+//! Detects duplicates of, and conflicts with, samples that were already flushed from the heads.
 //!
-//! *Invariants:* a request whose samples are all newer than the tenant's table is not looked at. Where storage cannot be asked, the
-//! heads alone decide.
+//! *Invariants:* a request whose samples are all newer than the tenant's table is not checked. If storage is
+//! unavailable, only the heads decide.
 //!
 //! *Not here:* samples that heads still hold (`head::late`), samples that are late (`backfill`).
 
@@ -13,35 +13,36 @@ use super::stored::Stored;
 use crate::error::{Error, Kind};
 use crate::model::{Batch, Labels, TenantId};
 
-/// Most series of which stored samples are looked up.
+/// Requests with more series are not looked up.
 const MOST_SERIES: usize = 10_000;
-/// Up to so many are looked up at once; of more the oldest sample first.
+/// Up to this many series are looked up directly. With more, the oldest sample is probed first.
 const FEW_SERIES: usize = 10;
-/// Live samples wait no longer for a bucket that is slow or away.
+/// Limits how long live samples wait for a slow or unavailable bucket.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Ingest {
-    /// Whether samples of a batch are no newer than the newest one of the tenant's table.
+    /// Whether any sample of the batch is at or before the horizon of the tenant's table.
     pub(super) fn reaches_table(&self, tenant: &TenantId, batch: &Batch) -> bool {
         let newest = self.stored.get().and_then(|stored| stored.newest_in_table(tenant));
         newest.is_some_and(|newest| batch.times().any(|t| t <= newest))
     }
 
-    /// The part of a batch that is not stored yet, and what became of the rest; `None` if all of it is for the heads to judge.
+    /// Returns the samples that are not stored yet, and the outcome of the others. `None` leaves the entire batch to
+    /// the heads.
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
         let old = batch.part(|t| t <= newest);
         let why = match tokio::time::timeout(PATIENCE, self.stored_at(tenant, &old)).await {
             Ok(Ok(stored)) => return stored.map(|stored| compared(batch, &stored)),
             Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("not read within {PATIENCE:?}"),
+            Err(_) => format!("read timed out after {PATIENCE:?}"),
         };
-        tracing::debug!(tenant = tenant.as_str(), why, "stored samples are not compared with those that came");
+        tracing::debug!(tenant = tenant.as_str(), why, "skipping the duplicate check against stored samples");
         None
     }
 
-    /// What is stored at the times of some samples; `None` if that is nothing, or if they are too many to be looked up. Of many series
-    /// the oldest sample tells whether any is: a request is repeated as a whole.
+    /// Reads the stored values at the timestamps of `samples`. Returns `None` if there are none, or too many to look
+    /// up. With many series, the oldest sample stands for all, because a request is retried in full.
     pub(super) async fn stored_at(&self, tenant: &TenantId, samples: &Batch) -> Result<Option<Stored>, Error> {
         let (Some(stored), Some(oldest)) = (self.stored.get(), oldest_of(samples)) else { return Ok(None) };
         if samples.series.len() > MOST_SERIES {
@@ -53,7 +54,7 @@ impl Ingest {
                 Ok(found) if found.0.values().all(|columns| columns.timestamps.is_empty()) => return Ok(None),
                 Ok(found) if std::ptr::eq(part, samples) => return Ok(Some(found)),
                 Ok(_) => {}
-                // More than a query may hold cannot be looked up.
+                // The lookup exceeds the query limits.
                 Err(e) if e.kind == Kind::Limited => return Ok(None),
                 Err(e) => return Err(e),
             }
@@ -62,7 +63,7 @@ impl Ingest {
     }
 }
 
-/// The part of a batch at whose times nothing is stored, and what became of the rest.
+/// Returns the samples whose timestamps are not stored, and the outcome of the others.
 fn compared(batch: &Batch, stored: &Stored) -> (Batch, WriteOutcome) {
     let (rest, other) = (stored.new_in(batch), stored.contradicting(batch));
     let known = |of: fn(&Batch) -> usize| (of(batch) - of(&rest) - of(&other)) as u64;

@@ -1,7 +1,7 @@
-//! What the node takes on at the same time: request bytes in work, memory of heads, windows waiting for the bucket.
+//! Admission control for writes, by in-flight request bytes, head memory and flush backlog.
 //!
-//! *Invariants:* a request is let in or refused as a whole, before it is decoded. Figures of heads are as old as the last
-//! [`Gate::observe`], so bounds are kept with room to spare.
+//! *Invariants:* a request is admitted or rejected in full, before it is decoded. Head statistics are only as fresh as
+//! the last [`Gate::observe`], so the limits need headroom.
 //!
 //! *Not here:* limits of tenants (`ingest::admit`).
 
@@ -10,37 +10,37 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use super::IngestError;
 use super::metrics::Metrics;
 
-/// Bounds of the node.
+/// The node's admission limits.
 #[derive(Debug, Clone, Copy)]
 pub struct GateOptions {
-    /// Most request bytes in work: bodies, and what they become when they are unpacked.
+    /// Maximum bytes of in-flight requests, counting both bodies and their decoded form.
     pub inflight_bytes: u64,
-    /// Most bytes of heads.
+    /// Maximum memory of all heads.
     pub head_bytes: u64,
-    /// Most bytes of closed windows that are not in the bucket.
+    /// Maximum bytes of closed windows that are not in the bucket yet.
     pub backlog_bytes: u64,
 }
 
-/// Lets requests in.
+/// Admits write requests while the node is within its limits.
 pub struct Gate {
     options: GateOptions,
     inflight: AtomicU64,
     head: AtomicU64,
     backlog: AtomicU64,
     closed: AtomicBool,
-    /// Whether heads and backlog were said to be over their bounds.
+    /// Whether head memory and backlog, respectively, were last logged as over their limits.
     over: [AtomicBool; 2],
     metrics: Metrics,
 }
 
-/// A request that was let in; dropping it makes room.
+/// The in-flight bytes of an admitted request, released on drop.
 pub struct Pass<'a> {
     gate: &'a Gate,
     bytes: u64,
 }
 
 impl Pass<'_> {
-    /// Takes room for `bytes` more, which are known now: what the body becomes when it is unpacked.
+    /// Reserves `bytes` more, once the decoded size is known.
     pub fn grow(&mut self, bytes: usize) -> Result<(), IngestError> {
         self.bytes += bytes as u64;
         self.gate.take(bytes as u64, self.bytes)
@@ -48,20 +48,19 @@ impl Pass<'_> {
 }
 
 impl Gate {
-    /// An empty node's gate.
     pub fn new(options: GateOptions, metrics: Metrics) -> Self {
         let zero = || AtomicU64::new(0);
         let (closed, over) = (AtomicBool::new(false), Default::default());
         Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over, metrics }
     }
 
-    /// Whether heads may begin new series: up to a quarter above their bound only samples of known ones are taken, so that a
-    /// tenant that explodes does not shut the others out.
+    /// Whether heads may create series. Between their memory limit and a quarter above it, they accept only existing
+    /// series, so that one tenant's cardinality explosion does not block the others.
     pub fn takes_series(&self) -> bool {
         self.head.load(Ordering::Relaxed) <= self.options.head_bytes
     }
 
-    /// Notes how much the heads hold, and how much of it waits for the bucket.
+    /// Records the current head memory and flush backlog.
     pub fn observe(&self, head_bytes: u64, backlog_bytes: u64) {
         self.head.store(head_bytes, Ordering::Relaxed);
         self.backlog.store(backlog_bytes, Ordering::Relaxed);
@@ -70,12 +69,12 @@ impl Gate {
         announce(&self.over[1], (backlog_bytes, backlog), "flush.max_backlog_bytes", "all writes are refused");
     }
 
-    /// From now on nothing is let in.
+    /// Rejects all further requests.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Lets a request in whose body has `bytes`, before it is read; or says what is full.
+    /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
     pub fn enter(&self, bytes: usize) -> Result<Pass<'_>, IngestError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(IngestError::Stopping);
@@ -87,22 +86,23 @@ impl Gate {
         }
         if backlog > self.options.backlog_bytes {
             let limit = self.options.backlog_bytes;
-            return self.refuse(format!("{backlog} bytes wait for the bucket, flush.max_backlog_bytes is {limit}"));
+            return self.refuse(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
         }
         let pass = Pass { gate: self, bytes: bytes as u64 };
         self.take(bytes as u64, bytes as u64)?;
         Ok(pass)
     }
 
-    /// Counts bytes that a pass already owns, `all` with what it had before, so that a refused one gives them back.
+    /// Adds `bytes` to the in-flight count. The permit must already include them in its `total`, so that they are
+    /// released even if this fails.
     fn take(&self, bytes: u64, all: u64) -> Result<(), IngestError> {
         let held = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.metrics.inflight_bytes.set(held as i64);
         let limit = self.options.inflight_bytes;
-        // A single request is always let in: its size was bounded when it was read.
+        // A request is always admitted if no other is in flight: its size was limited when it was read.
         if held > limit && held > all {
             return self
-                .refuse(format!("requests in work would hold {held} bytes, write.max_inflight_bytes is {limit}"));
+                .refuse(format!("in-flight requests would hold {held} bytes, write.max_inflight_bytes is {limit}"));
         }
         Ok(())
     }
@@ -113,12 +113,12 @@ impl Gate {
     }
 }
 
-/// Says once that more than a bound is held, and again when an eighth of it is free.
+/// Logs once when usage exceeds a limit, and again when it falls to seven eighths of it.
 fn announce(known: &AtomicBool, (held, most): (u64, u64), setting: &str, effect: &str) {
     if held > most && !known.swap(true, Ordering::Relaxed) {
-        tracing::warn!(held, most, setting, effect, "the node is full");
+        tracing::warn!(held, most, setting, effect, "the node is over a capacity limit");
     } else if held <= most / 8 * 7 && known.swap(false, Ordering::Relaxed) {
-        tracing::info!(held, most, setting, "the node has room again");
+        tracing::info!(held, most, setting, "the node is back under a capacity limit");
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
         let mut second = gate.enter(150).unwrap();
         assert!(second.grow(100).is_err());
         drop((first, second));
-        assert_eq!(gate.inflight.load(Ordering::Relaxed), 0, "refused bytes come back too");
+        assert_eq!(gate.inflight.load(Ordering::Relaxed), 0, "rejected requests release their bytes");
         assert!(gate.enter(10_000).is_ok(), "a single large request passes");
         assert!(gate.enter(600).unwrap().grow(600).is_ok(), "also when it gets large later");
         gate.close();
@@ -160,7 +160,7 @@ mod tests {
         gate.observe(126, 0);
         assert!(gate.enter(1).is_err());
         gate.observe(125, 0);
-        assert!(gate.enter(1).is_ok() && !gate.takes_series(), "known series go on");
+        assert!(gate.enter(1).is_ok() && !gate.takes_series(), "existing series are still accepted");
         let over = || gate.over.each_ref().map(|over| over.load(Ordering::Relaxed));
         assert_eq!(over(), [true, false]);
         gate.observe(100, 51);
@@ -168,7 +168,7 @@ mod tests {
         assert!(gate.enter(1).is_err());
         gate.observe(100, 50);
         assert!(gate.enter(1).is_ok());
-        assert_eq!(over(), [true, true], "it is as good as full");
+        assert_eq!(over(), [true, true], "still above seven eighths of the limits");
         gate.observe(80, 40);
         assert_eq!(over(), [false, false]);
     }

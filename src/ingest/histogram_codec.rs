@@ -1,6 +1,6 @@
-//! One native histogram as bytes of a log entry.
+//! Encodes one native histogram in a log entry.
 //!
-//! *Invariants:* what was written comes back bit for bit; integer counts take a varint each, float counts eight bytes.
+//! *Invariants:* the encoding round-trips bit for bit. Integer counts take a varint each, float counts eight bytes.
 //!
 //! *Not here:* the packing of many histograms of one series (`chunk::histogram`).
 
@@ -9,7 +9,6 @@ use crate::model::{Histogram, ResetHint, Span};
 
 const INTEGER: u8 = 1;
 
-/// Appends `h`.
 pub fn put_histogram(buf: &mut Vec<u8>, h: &Histogram) {
     buf.push((u8::from(h.integer) * INTEGER) | ((h.reset_hint as u8) << 1));
     put_zigzag(buf, i64::from(h.schema));
@@ -34,7 +33,6 @@ fn put_count(buf: &mut Vec<u8>, integer: bool, count: f64) {
     if integer { put_varint(buf, count as u64) } else { put_f64(buf, count) }
 }
 
-/// Reads one back.
 pub fn read_histogram(r: &mut Reader<'_>) -> Result<Histogram, Malformed> {
     let flags = r.byte("histogram flags")?;
     let integer = flags & INTEGER != 0;

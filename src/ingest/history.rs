@@ -1,10 +1,12 @@
-//! Samples that are older than heads take, as blocks of the tenant's table.
+//! Writes samples that are too old for the heads directly to the tenant's table, as blocks.
 //!
-//! *Invariants:* samples are acknowledged once their blocks are in the bucket and a majority of meta has decided the commit. Every
-//! shard knows the version by then, so readers that do not reach meta wait for it instead of missing it. Where a block and a
-//! flush have different values for one time, that of the flush counts: it came first.
+//! *Invariants:*
+//! - Samples are acknowledged once their blocks are in the bucket and meta has committed them.
+//! - Every shard has recorded the new version by then, so a reader that cannot reach meta waits for the version instead
+//!   of missing it.
+//! - If a history block and a flush have different values for a timestamp, the flush wins: it came first.
 //!
-//! *Not here:* which samples these are (`backfill`), merging their blocks (`compact`).
+//! *Not here:* deciding which samples are history (`backfill`), merging their blocks (`compact`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -35,51 +37,50 @@ use crate::store::catalog::actions::BlockTags;
 use crate::store::layout::history_of;
 
 const DAY_MS: i64 = 86_400_000;
-/// Lengths of the period of a block: what compaction makes in the end, or less if its samples expire earlier than that would.
+/// Possible block periods: the final period of compaction, or a shorter one if the tenant's retention requires it.
 const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
-/// Requests that wait; more are told to come again.
+/// Further requests fail with a retryable error.
 const QUEUED: usize = 256;
-/// Commits of an hour that follow each other at once, by how much the pause before each one grows from then on, and the longest
-/// pause: each costs every node, and what waits meanwhile goes together.
+/// Commits per hour that need no pause. Each further one adds `PAUSE_STEP` to the pause, up to `MAX_PAUSE`. A commit
+/// costs every node work, and requests that arrive during a pause are batched.
 const FREE_COMMITS: usize = 300;
 const PAUSE_STEP: Duration = Duration::from_millis(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const HOUR: Duration = Duration::from_secs(3600);
-/// How long a shard may take to note a version, and how often its leader is looked for.
+/// How long a shard may take to record a version, including retries.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTE_RETRY: Duration = Duration::from_millis(100);
-/// How long one node may take to answer: another one may lead by then.
+/// Timeout of one attempt, after which another node may be the leader.
 const NOTE_ANSWER: Duration = Duration::from_secs(1);
 
-/// Samples that wait for their block.
+/// Samples waiting to be written to a block.
 struct Waiting {
     tenant: TenantId,
-    /// The request has them, and gives their memory back when it waits no longer.
+    /// Owned by the request, so that the memory is freed when it stops waiting.
     samples: Weak<Batch>,
     /// How much time a block may span.
     period_ms: i64,
     answer: oneshot::Sender<Result<(), IngestError>>,
 }
 
-/// Takes history in.
+/// Queues history for the task that writes it.
 pub struct HistoryWriter {
     config: LiveConfig,
     queue: mpsc::Sender<Waiting>,
 }
 
 impl HistoryWriter {
-    /// Starts the task that writes blocks, with what `flusher` has; requests wait for it for `timeout` at most. It ends when
-    /// this is dropped.
+    /// Starts the writer task, which uses the bucket and meta client of `flusher` and ends when this value is dropped.
     pub fn start(flusher: Arc<Flusher>, node: NodeId, config: LiveConfig) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED);
         tokio::spawn(Task { flusher, node, commits: VecDeque::new() }.run(waiting));
         Self { config, queue }
     }
 
-    /// Stores samples of one tenant; comes back when they are durable.
+    /// Stores samples of one tenant. Returns when they are durable, or fails after `write.timeout`.
     pub async fn write(&self, tenant: &TenantId, samples: Batch) -> Result<(), IngestError> {
         let ((answer, answered), samples) = (oneshot::channel(), Arc::new(samples));
-        let full = || IngestError::History(format!("{QUEUED} requests wait for the bucket"));
+        let full = || IngestError::History(format!("history queue is full ({QUEUED} requests)"));
         let longest_ms = self.config.limits_of(tenant).longest_block_ms();
         let period_ms = PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS);
         let waiting = Waiting { tenant: tenant.clone(), samples: Arc::downgrade(&samples), period_ms, answer };
@@ -87,7 +88,7 @@ impl HistoryWriter {
         let timeout = self.config.write.timeout;
         match tokio::time::timeout(timeout, answered).await {
             Ok(answered) => answered.map_err(|_| IngestError::Stopping)?,
-            Err(_) => Err(IngestError::History(format!("not stored within {timeout:?}"))),
+            Err(_) => Err(IngestError::History(format!("history was not stored within {timeout:?}"))),
         }
     }
 }
@@ -95,7 +96,7 @@ impl HistoryWriter {
 struct Task {
     flusher: Arc<Flusher>,
     node: NodeId,
-    /// When commits of the last hour were made.
+    /// Times of the commits in the last hour.
     commits: VecDeque<Duration>,
 }
 
@@ -106,7 +107,7 @@ impl Task {
             let mut tenants: BTreeMap<TenantId, Vec<(Arc<Batch>, Waiting)>> = BTreeMap::new();
             let more = std::iter::from_fn(|| waiting.try_recv().ok());
             for one in std::iter::once(first).chain(more) {
-                // A sender that was told to come again repeats its request.
+                // Skip requests that have timed out: their senders retry.
                 if let Some(samples) = one.samples.upgrade() {
                     tenants.entry(one.tenant.clone()).or_default().push((samples, one));
                 }
@@ -151,7 +152,7 @@ impl Task {
         let versions = match flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
             Answer::Committed(committed) => committed.versions,
             Answer::Refused(refusal) => return Err(IngestError::History(refusal.to_string())),
-            _ => return Err(IngestError::History("meta answered without versions".into())),
+            _ => return Err(IngestError::History("meta returned no table versions".into())),
         };
         self.commits.push_back(self.flusher.clock.monotonic());
         let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
@@ -160,7 +161,7 @@ impl Task {
         self.tell_shards(&versions).await
     }
 
-    /// Has every shard note the version of a table that it must not be read without.
+    /// Records the new table version in every shard, as the minimum version that its readers must use.
     async fn tell_shards(&self, versions: &[(String, u64)]) -> Result<(), IngestError> {
         let (state, entry) = (self.flusher.views.current(), flushed_entry(0, versions));
         let groups = state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
@@ -177,11 +178,11 @@ impl Task {
                 tokio::time::sleep(NOTE_RETRY).await;
             }
         };
-        let unavailable = || RaftError::Unavailable { group, reason: "its leader does not note new history".into() };
+        let unavailable = || RaftError::Unavailable { group, reason: "timed out recording new history".into() };
         tokio::time::timeout(NOTE_TIMEOUT, told).await.map_err(|_| unavailable().into())
     }
 
-    /// Asks whoever may lead a shard to note it; whether one did.
+    /// Proposes the entry on each possible leader of the shard in turn. Returns whether one accepted it.
     async fn tell_once(&self, group: GroupId, entry: &Bytes) -> bool {
         let mut ask: Vec<NodeId> = Vec::new();
         if let Some(here) = self.flusher.shards.get(group) {
@@ -213,13 +214,13 @@ struct Naming {
     node: NodeId,
     epoch: Epoch,
     sequence: u64,
-    /// When the commit is made: of two blocks of history the earlier one counts, and any flush before both.
+    /// Time of writing, which decides conflicts: the earlier history block wins, and any flush wins over both.
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,
 }
 
-/// Samples of one series in one period, in the order in which they came.
+/// Samples of one series in one period, in arrival order.
 #[derive(Default)]
 struct Samples<'a> {
     hash: u64,
@@ -261,7 +262,7 @@ fn series_at<'a, 'b>(periods: &'b mut Periods<'a>, period: i64, labels: &'a str,
 }
 
 impl Samples<'_> {
-    /// In order of time; of several at one time the first.
+    /// Returns the samples sorted by time. The first sample wins for a repeated timestamp.
     fn columns(&self) -> Columns {
         let floats = self.floats.iter().map(|float| (float.t, float.start, Err(float.v)));
         let histograms = self.histograms.iter().map(|one| (one.t, one.start, Ok(Arc::clone(&one.h))));
@@ -280,13 +281,13 @@ impl Samples<'_> {
     }
 }
 
-/// The block of one period.
+/// Builds the block of one period.
 fn write(tenant: &TenantId, period: HashMap<&str, Samples<'_>>, naming: Naming) -> Result<Built, IngestError> {
-    // An exemplar alone makes no series.
+    // An exemplar without samples does not create a series.
     let with_samples = period.into_iter().filter(|(_, one)| !one.floats.is_empty() || !one.histograms.is_empty());
     let series = with_samples.filter_map(|(labels, mut samples)| {
         samples.exemplars.sort_by_key(|exemplar| exemplar.t);
-        // The decoder made them canonical.
+        // The decoder guarantees canonical labels.
         Some((Labels::from_canonical(labels)?, samples.hash, samples.columns(), samples.exemplars))
     });
     let series: Vec<(Labels, u64, Columns, Vec<Exemplar>)> = series.collect();

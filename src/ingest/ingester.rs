@@ -1,8 +1,8 @@
-//! One shard's front: resolves label sets against the head, proposes, reads the verdicts.
+//! Appends to one shard: resolves label sets against the head, proposes a section and interprets the verdicts.
 //!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
-//! synced it. A tenant's series limit is judged before the append and never exceeded: series are reserved first and
-//! counted as held where they are applied.
+//! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
+//! counted as held when they are applied.
 //!
 //! *Not here:* which rows belong to which shard (`ingest::distributor`), what `apply` decides (`ingest::shard`).
 
@@ -25,44 +25,39 @@ use crate::model::time::format_duration_ms;
 use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId};
 use crate::raft::Group;
 
-/// Times rows are proposed again because their series was retired between resolving and applying.
+/// Maximum attempts for rows whose series is retired between resolving and applying.
 const ATTEMPTS: usize = 3;
 
-/// A shard of this node.
+/// A shard replica on this node.
 pub struct Shard {
-    /// Which one.
     pub id: ShardId,
-    /// The version of the shard map it belongs to.
+    /// The version of the shard map that the shard belongs to.
     pub epoch: Epoch,
-    /// Its heads and ledger.
     pub state: SharedShard,
-    /// Its Raft group.
     pub group: Group,
     queue: AppendQueue,
 }
 
-/// What all shards need of a request.
+/// A write request with the limits that its shards apply.
 #[derive(Clone, Copy)]
 pub struct Request<'a> {
-    /// Whose samples.
     pub tenant: &'a TenantId,
-    /// The samples.
     pub batch: &'a Batch,
-    /// How late they may be, milliseconds.
+    /// How late samples may be, milliseconds.
     pub out_of_order_ms: i64,
-    /// How many series the tenant has.
+    /// The tenant's series count on this node.
     pub budget: &'a Arc<SeriesBudget>,
-    /// How many it may have; 0 is no limit.
+    /// The tenant's series limit; 0 means unlimited.
     pub series_limit: u64,
-    /// Grants room for new series over the whole cluster. Without it the limit is that of this node.
+    /// Grants cluster-wide quota for new series. If `None`, the limit applies to this node only.
     pub rooms: Option<&'a Rooms>,
     /// Whether there is memory for new series.
     pub takes_series: bool,
-    /// Where samples out of order of their series may be less late than others: how late, milliseconds.
+    /// A stricter lateness limit for samples that are out of order within their series, milliseconds.
     pub in_order_ms: Option<i64>,
 }
 
-/// A row of a section: which series of the batch, and which of its samples.
+/// Maps a section row back to its series and sample in the batch.
 struct Owner {
     series: u32,
     histogram: bool,
@@ -70,14 +65,14 @@ struct Owner {
 }
 
 impl Shard {
-    /// A shard whose group is running.
+    /// `group` must already be running.
     pub fn new(id: ShardId, state: SharedShard, group: Group) -> Self {
         let queue = AppendQueue::start(group.clone());
         let epoch = shard_of_group(group.id()).map_or_else(Epoch::default, |(epoch, _)| epoch);
         Self { id, epoch, state, group, queue }
     }
 
-    /// Appends the series `rows` of the request, and the metadata rows named, waiting until they are durable.
+    /// Appends the given series and metadata rows of the request, and waits until they are durable.
     pub async fn append(
         &self,
         request: Request<'_>,
@@ -108,7 +103,7 @@ impl Shard {
         Err(IngestError::Unsettled { shard: self.id, series: pending.len() })
     }
 
-    /// The rows whose series this replica knows, as the leader's log will hold them; `None` if it knows none.
+    /// Encodes the rows of series that exist in this replica as a log section. Returns `None` if there are none.
     pub fn known_rows(&self, request: Request<'_>, rows: &[u32]) -> Option<KnownRows> {
         let (kept, unknown) = self.resolve(request, rows, false);
         let mut section = SectionBuilder::for_floats(kept.len());
@@ -120,7 +115,7 @@ impl Shard {
         Some(KnownRows { section, kept, unknown })
     }
 
-    /// Appends a section that another replica's node made of series it knows.
+    /// Appends a section that another node built with [`Shard::known_rows`].
     pub async fn append_section(&self, section: Vec<u8>) -> Result<SectionReply, IngestError> {
         let lateness =
             |tenant: &str, limit| TenantId::new(tenant).map_or(limit, |tenant| self.lateness(&tenant, limit));
@@ -128,7 +123,8 @@ impl Shard {
         self.queue.append(section).await
     }
 
-    /// The rows without samples that are out of order and too late for that, and what became of those; `None` if there are none.
+    /// Rejects out-of-order samples beyond `in_order_ms`. Returns the remaining rows and the rejections, or `None` if
+    /// nothing is rejected.
     fn in_order(&self, request: Request<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
         let (limit, batch) = (request.in_order_ms?, request.batch);
         let state = self.state.read();
@@ -168,15 +164,15 @@ impl Shard {
         Some((kept, outcome))
     }
 
-    /// How late samples of a tenant may be, milliseconds. It counts from the tenant's newest sample; where that is ahead of the
-    /// present, others are not late for it.
+    /// The lateness limit to put in the entry, milliseconds. Lateness is measured from the tenant's newest sample. If
+    /// that is in the future, the limit is extended so that it does not make other samples late.
     fn lateness(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
         let newest = self.state.read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
         let ahead = newest.saturating_sub(self.group.now_ms());
         limit_ms.saturating_add(ahead.max(0))
     }
 
-    /// Proposes once; answers the series that have to be proposed again, with their labels.
+    /// Proposes once. Returns the series that must be proposed again with their labels.
     async fn attempt(
         &self,
         request: Request<'_>,
@@ -208,8 +204,8 @@ impl Shard {
         Ok(settle(request, &kept, &reply, outcome))
     }
 
-    /// Refuses new series all of whose samples come too late: without one they would only be in the way of others. An exemplar
-    /// alone makes no series; Prometheus sends those of a series apart from its samples.
+    /// Rejects new series whose samples are all too late, because empty series would only use up quota. Also drops new
+    /// series with only exemplars, which Prometheus sends separately from samples.
     fn without_late(&self, request: Request<'_>, mut unknown: Vec<u32>, outcome: &mut WriteOutcome) -> Vec<u32> {
         if unknown.is_empty() {
             return unknown;
@@ -235,14 +231,14 @@ impl Shard {
         unknown
     }
 
-    /// The hashes of series that are not in the head any more and keep their place under the limit.
+    /// Hashes of recently retired series, which still count towards the limit and need no new quota.
     fn returning(&self, request: Request<'_>, unknown: &[u32]) -> HashSet<u64> {
         let state = self.state.read();
         let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
         hashes.filter(|hash| state.head.comes_back(request.tenant, *hash)).collect()
     }
 
-    /// Finds an id for each series the head knows; the others are answered apart.
+    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
     fn resolve(&self, request: Request<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
         let (mut kept, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
         let state = self.state.read();
@@ -263,16 +259,16 @@ impl Shard {
     }
 }
 
-/// Rows of known series, on their way to the replica that leads.
+/// Rows of existing series, encoded for forwarding to the leader.
 pub struct KnownRows {
-    /// As the log will hold them.
+    /// The rows in log format.
     pub section: Bytes,
     kept: Vec<(u32, SeriesRef)>,
     unknown: Vec<u32>,
 }
 
 impl KnownRows {
-    /// Counts what the leader answered; answers the rows that have to be sent with their labels.
+    /// Adds the leader's reply to `outcome`. Returns the rows that must be sent with their labels.
     pub fn settle(self, request: Request<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
         let mut rest = settle(request, &self.kept, reply, outcome);
         rest.extend(self.unknown);
@@ -280,7 +276,7 @@ impl KnownRows {
     }
 }
 
-/// Adds what the rows hold: floats in their order, then histograms and exemplars.
+/// Adds the rows' data to the section: floats in order, then histograms and exemplars.
 fn put_rows(request: Request<'_>, kept: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
     for (row, series) in kept {
         let row = &request.batch.series[*row as usize];
@@ -293,7 +289,7 @@ fn put_rows(request: Request<'_>, kept: &[(u32, SeriesRef)], section: &mut Secti
     }
 }
 
-/// Takes room for the series that are new and names them by their labels, asking for it where the cluster counts.
+/// Reserves quota for new series and declares them in the section. Cluster-wide quota comes from the coordinator.
 async fn make_room(
     request: Request<'_>,
     (unknown, known): (&[u32], &HashSet<u64>),
@@ -302,7 +298,7 @@ async fn make_room(
     outcome: &mut WriteOutcome,
 ) -> Reservation {
     if !request.takes_series {
-        // Series that a flush took out a moment ago are no new ones.
+        // Series that a flush just retired do not count as new.
         let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
         let (back, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
         for index in new {
@@ -310,7 +306,7 @@ async fn make_room(
             let samples = (row.samples.len() + row.histograms.len()) as u64;
             outcome.rejected.add(Reason::HeadFull, samples, || {
                 let series = show(request.batch.labels_of(row));
-                format!("heads hold head.max_memory_bytes, there is no room for the new series {series}")
+                format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
             });
         }
         return name_new(request, request.budget.reserve(0), (&back, known), section, kept, outcome);
@@ -326,7 +322,7 @@ async fn make_room(
     name_new(request, request.budget.reserve_granted(grant), (unknown, known), section, kept, outcome)
 }
 
-/// Takes room for the series that are new and names them by their labels; those over the limit are refused.
+/// Reserves each new series and declares it in the section. Series over the limit are rejected.
 fn name_new(
     request: Request<'_>,
     mut room: Reserving<'_>,
@@ -357,7 +353,7 @@ fn name_new(
     room.done()
 }
 
-/// Counts what was stored and what was refused; answers the series to be proposed again.
+/// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
 fn settle(
     request: Request<'_>,
     kept: &[(u32, SeriesRef)],
@@ -371,7 +367,7 @@ fn settle(
     again
 }
 
-/// As [`settle`], without the exemplars.
+/// Like [`tally_reply`], without the exemplars.
 fn settle_rows(
     request: Request<'_>,
     kept: &[(u32, SeriesRef)],
@@ -405,7 +401,7 @@ fn settle_rows(
             let labels = show(batch.labels_of(&batch.series[owner.series as usize]));
             match why {
                 Refused::Conflict => format!("another value is stored for this timestamp of {labels}: {}", owner.t),
-                Refused::NoRoom => format!("older windows have to be flushed first, for {labels}"),
+                Refused::NoRoom => format!("too many unflushed windows to accept {labels}, retry later"),
                 _ => too_old(request, &batch.series[owner.series as usize], owner.t),
             }
         });
@@ -431,7 +427,7 @@ fn owners(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<Owner> {
 fn too_old(request: Request<'_>, row: &SeriesRow, t: i64) -> String {
     let labels = show(request.batch.labels_of(row));
     let window = format_duration_ms(request.out_of_order_ms);
-    format!("{labels} at {t} is {window} or more behind samples that came meanwhile (limits.out_of_order_time_window)")
+    format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")
 }
 
 fn show(canonical: &str) -> String {

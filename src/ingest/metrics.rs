@@ -1,8 +1,8 @@
-//! Figures of the write path.
+//! Metrics of the write path.
 //!
-//! *Invariants:* gauges of heads are read from the heads when asked for, so they cannot drift.
+//! *Invariants:* head gauges are set from the heads' own statistics, so they cannot drift.
 //!
-//! *Not here:* samples by fate (`ingest::outcome`), the log (`raft::metrics`).
+//! *Not here:* counts of stored and rejected samples (`ingest::outcome`), the log (`raft::metrics`).
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Why a shard's rows were not taken by whom they were given to, and had to be sent again.
+/// Why an attempt to deliver a shard's rows has to be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Setback {
     /// Another replica leads, or none.
     NotLeader,
-    /// The replica cannot take rows now.
+    /// The replica cannot accept rows now.
     Unavailable,
-    /// The leader changed: they may or may not be stored.
+    /// The leader changed, so the rows may or may not be stored.
     Unknown,
-    /// The node cannot be spoken to.
+    /// The connection to the node failed.
     Unreachable,
-    /// It was silent for too long.
+    /// The node did not respond in time.
     NoAnswer,
     /// The shard map had changed.
     StaleEpoch,
@@ -62,12 +62,12 @@ struct RefusedLabel {
 /// Handles of the write path's metrics.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    /// From the first byte decoded to the answer.
+    /// Time from the start of decoding to the outcome.
     pub write_seconds: Histogram,
-    /// Decompressed bytes of requests in work.
+    /// Decompressed bytes of in-flight requests.
     pub inflight_bytes: Gauge,
     refused: Family<RefusedLabel, Counter>,
-    /// Requests turned away because the node was full.
+    /// Requests rejected because the node was overloaded.
     pub overloaded: Counter,
     /// Series in all heads.
     pub head_series: Gauge,
@@ -75,19 +75,18 @@ pub struct Metrics {
     pub head_samples: Gauge,
     /// Bytes of all heads.
     pub head_bytes: Gauge,
-    /// Whether heads are short of memory that no flush would free.
+    /// Whether heads are under memory pressure that no flush would relieve.
     pub head_unrelieved: Gauge,
     /// Bytes of closed windows that wait for the bucket.
     pub backlog_bytes: Gauge,
-    /// Windows flushed.
     pub flushes: Counter,
     /// Flushes that failed and will be repeated.
     pub flush_failures: Counter,
     /// Series rows that leaders on other nodes stored.
     pub forwarded_rows: Counter,
-    /// Bytes sent to them, repeated ones too.
+    /// Bytes sent to leaders on other nodes, including retries.
     pub forwarded_bytes: Counter,
-    /// Samples of replicas that are not elected.
+    /// Samples dropped because their HA replica is not elected.
     pub ha_dropped: Counter,
     retries: Family<SetbackLabel, Counter>,
     flush_seconds: Histogram,
@@ -126,12 +125,17 @@ impl Metrics {
             m.write_seconds.clone(),
         );
         let bytes = Unit::Bytes;
-        registry.register_with_unit("write_inflight", "Request bytes in work", bytes.clone(), m.inflight_bytes.clone());
+        registry.register_with_unit(
+            "write_inflight",
+            "In-flight request bytes",
+            bytes.clone(),
+            m.inflight_bytes.clone(),
+        );
         [400, 503].into_iter().for_each(|code| drop(m.refused.get_or_create(&RefusedLabel { code })));
-        let help = "Write requests that were not stored whole, by the status that they were answered";
+        let help = "Write requests rejected in full or in part, by HTTP status";
         registry.register("write_requests_refused", help, m.refused.clone());
-        registry.register("write_overloaded", "Write requests answered 503 for want of room", m.overloaded.clone());
-        let help = "Samples of senders that are the second of a pair, or more";
+        registry.register("write_overloaded", "Write requests rejected with 503 due to overload", m.overloaded.clone());
+        let help = "Samples dropped because their HA replica is not elected";
         registry.register("ha_samples_dropped", help, m.ha_dropped.clone());
         registry.register("head_series", "Series in memory", m.head_series.clone());
         registry.register("head_samples", "Samples in memory", m.head_samples.clone());
@@ -144,24 +148,24 @@ impl Metrics {
         registry.register("distributor_forwarded_rows", help, m.forwarded_rows.clone());
         let help = "Bytes of rows sent to leaders on other nodes";
         registry.register("distributor_forwarded_bytes", help, m.forwarded_bytes.clone());
-        // There from the start, or its first steps would not count as a rise.
+        // Create all series at zero, or `rate` would miss their first increments.
         Setback::ALL.into_iter().for_each(|reason| drop(m.retries.get_or_create(&SetbackLabel { reason })));
-        let help = "Times a shard's rows were not taken and looked for a leader again, by reason";
+        let help = "Retried attempts to deliver rows to a shard leader, by reason";
         registry.register("distributor_retries", help, m.retries.clone());
         registry.register("flushes", "Windows written to the bucket", m.flushes.clone());
-        registry.register("flush_failures", "Flushes that failed and are repeated", m.flush_failures.clone());
+        registry.register("flush_failures", "Flushes that failed and will be retried", m.flush_failures.clone());
         registry.register_with_unit("flush", "Time to flush a window", s, m.flush_seconds.clone());
         registry.register("flushed_samples", "Samples written to the bucket", m.flushed_samples.clone());
         registry.register("flushed_bytes", "Bytes written to the bucket", m.flushed_bytes.clone());
         m
     }
 
-    /// Counts a request that was not stored whole.
+    /// Counts a request that was rejected in full or in part.
     pub fn refused(&self, code: u16) {
         self.refused.get_or_create(&RefusedLabel { code }).inc();
     }
 
-    /// Counts rows that have to be sent again.
+    /// Counts a delivery attempt that has to be retried.
     pub fn setback(&self, reason: Setback) {
         self.retries.get_or_create(&SetbackLabel { reason }).inc();
     }

@@ -1,8 +1,8 @@
-//! What became of the samples of a write request: counts, and why some were refused.
+//! The outcome of a write request: counts of stored samples, and of rejected samples by reason.
 //!
-//! *Invariants:* labels and ids of a [`Reason`] never change: dashboards and runbooks name them.
+//! *Invariants:* the label values and ids of a [`Reason`] never change, because dashboards and runbooks refer to them.
 //!
-//! *Not here:* who decides (`decode`, `admit`, the shard's head), status codes (`api`).
+//! *Not here:* the checks (`decode`, `admit`, the shard's head), status codes (`api`).
 
 use std::fmt;
 
@@ -14,17 +14,16 @@ use prometheus_client::registry::Registry;
 use crate::error::Kind;
 use crate::model::TenantId;
 
-/// Why a sample was refused.
+/// Why a sample was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reason {
-    /// A label without a name, not UTF-8, or referring to no symbol.
+    /// A label has no name, is not UTF-8, or references a missing symbol.
     LabelInvalid,
     /// Two labels of the same name.
     DuplicateLabelNames,
-    /// A label set longer than any limit of a tenant allows.
+    /// The label set exceeds the decoder's limits, which apply to all tenants.
     LabelSetTooLong,
-    /// No `__name__`.
     MissingMetricName,
     /// More labels than the tenant may use.
     MaxLabelNamesPerSeries,
@@ -32,7 +31,7 @@ pub enum Reason {
     LabelNameTooLong,
     /// A longer label value than the tenant may use.
     LabelValueTooLong,
-    /// A native histogram that contradicts itself.
+    /// An inconsistent native histogram.
     NativeHistogramInvalid,
     /// An exemplar that is not well formed or too long.
     ExemplarInvalid,
@@ -40,20 +39,19 @@ pub enum Reason {
     TooFarInFuture,
     /// A timestamp before the out-of-order window.
     SampleTooOld,
-    /// Another value at a timestamp that has one.
+    /// A different value is stored at this timestamp.
     NewValueForTimestamp,
-    /// A new series where the tenant has all it may have.
+    /// A new series while the tenant is at its series limit.
     MaxSeriesPerUser,
-    /// Samples of so many different times that the shard has to flush some first.
+    /// The shard is at its window limit and must flush first.
     TooManyWindows,
-    /// Out of order of its series, and before a window that is under an hour.
+    /// Out of order within its series, and older than an out-of-order window of less than an hour.
     SampleOutOfOrder,
-    /// A new series where heads have the memory that they may have.
+    /// A new series while the heads are at their memory limit.
     HeadFull,
 }
 
 impl Reason {
-    /// All reasons.
     pub const ALL: [Self; 16] = [
         Self::LabelInvalid,
         Self::DuplicateLabelNames,
@@ -100,7 +98,7 @@ impl Reason {
         Self::ALL.into_iter().find(|reason| reason.as_str() == name)
     }
 
-    /// The id that error texts carry, so that existing runbooks are found.
+    /// The id included in error messages, so that existing runbooks apply.
     pub fn id(self) -> &'static str {
         match self {
             Self::LabelInvalid => "err-mimir-label-invalid",
@@ -122,8 +120,8 @@ impl Reason {
         }
     }
 
-    /// The advice to the sender: come again ([`Kind::Unavailable`]), or not with this sample ([`Kind::Invalid`]). A sender that
-    /// repeats a request with a new series over the limit would keep its other series back for as long.
+    /// Whether the sender should retry ([`Kind::Unavailable`]) or drop the sample ([`Kind::Invalid`]). The series limit
+    /// is not retryable, because the retries would hold up the sender's other series.
     pub fn kind(self) -> Kind {
         match self {
             Self::TooManyWindows | Self::HeadFull => Kind::Unavailable,
@@ -138,7 +136,7 @@ impl EncodeLabelValue for Reason {
     }
 }
 
-/// Refused samples by reason, with the first as an example.
+/// Counts of rejected samples by reason, with the first rejection as an example.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Rejections {
     counts: [u64; Reason::ALL.len()],
@@ -146,7 +144,8 @@ pub struct Rejections {
 }
 
 impl Rejections {
-    /// Counts `samples` refused for `reason`; `example` says what exactly, and is asked only for the first refusal.
+    /// Counts `samples` as rejected for `reason`. `example` supplies the details and is called only for the first
+    /// rejection.
     pub fn add(&mut self, reason: Reason, samples: u64, example: impl FnOnce() -> String) {
         self.counts[reason as usize] += samples;
         if self.first.is_none() {
@@ -154,7 +153,7 @@ impl Rejections {
         }
     }
 
-    /// Adds what another stage refused.
+    /// Adds the rejections of another stage.
     pub fn merge(&mut self, other: &Rejections) {
         for (into, n) in self.counts.iter_mut().zip(other.counts) {
             *into += n;
@@ -164,27 +163,23 @@ impl Rejections {
         }
     }
 
-    /// The first refusal and what exactly was wrong.
+    /// The reason and details of the first rejection.
     pub fn first(&self) -> Option<(Reason, &str)> {
         self.first.as_ref().map(|(reason, example)| (*reason, example.as_str()))
     }
 
-    /// Forgets everything.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Samples refused.
     pub fn total(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Whether nothing was refused.
     pub fn is_empty(&self) -> bool {
         self.total() == 0
     }
 
-    /// Samples refused for `reason`.
     pub fn count(&self, reason: Reason) -> u64 {
         self.counts[reason as usize]
     }
@@ -194,10 +189,10 @@ impl Rejections {
         Reason::ALL.into_iter().map(|r| (r, self.count(r))).filter(|(_, n)| *n > 0)
     }
 
-    /// What the sender should do about it; `None` when nothing was refused.
+    /// The error kind to report to the sender; `None` if no sample was rejected.
     ///
-    /// What may be taken later wins over a limit, and that over bad samples: the request is worth sending again, as what was
-    /// stored is not stored twice. Exemplars decide nothing, as in Prometheus: samples are what a sender must know of.
+    /// Retryable reasons take precedence over limits, and limits over invalid samples: a retry is safe because it
+    /// stores nothing twice. Rejected exemplars do not fail a request, as in Prometheus.
     pub fn kind(&self) -> Option<Kind> {
         let samples = self.iter().filter(|(reason, _)| *reason != Reason::ExemplarInvalid);
         samples.map(|(reason, _)| reason.kind()).max_by_key(|kind| match kind {
@@ -224,23 +219,21 @@ impl fmt::Display for Rejections {
     }
 }
 
-/// What became of one write request.
+/// The stored and rejected counts of one write request.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct WriteOutcome {
-    /// Floats stored (a repeated equal sample counts).
+    /// Float samples stored, including duplicates.
     pub samples: u64,
     /// Native histograms stored.
     pub histograms: u64,
-    /// Exemplars stored.
     pub exemplars: u64,
     /// Exemplars of the whole request that were dropped: older than those kept, or of a series without samples.
     pub dropped_exemplars: u64,
-    /// What was refused and why.
     pub rejected: Rejections,
 }
 
 impl WriteOutcome {
-    /// Adds what another part of the same request came to.
+    /// Adds the outcome of another part of the same request.
     pub fn merge(&mut self, other: &WriteOutcome) {
         self.samples += other.samples;
         self.histograms += other.histograms;
@@ -260,8 +253,8 @@ struct RejectLabels {
     tenant: String,
 }
 
-/// Samples in, by tenant and fate. Anybody can make up names, so a tenant has series of its own only once it has stored
-/// something; until then what is refused counts under no name.
+/// Sample counters by tenant and outcome. Clients can invent tenant names, so a tenant gets its own series only after
+/// it has stored something. Until then, its rejections are counted under an empty name.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     written: Family<TenantLabel, Counter>,
@@ -280,12 +273,12 @@ impl Metrics {
         registry.register("written_exemplars", "Exemplars stored and acknowledged", m.exemplars.clone());
         let help = "Exemplars dropped: older than those kept, or of a series without samples";
         registry.register("dropped_exemplars", help, m.dropped_exemplars.clone());
-        registry.register("rejected_samples", "Samples refused, by reason", m.rejected.clone());
+        registry.register("rejected_samples", "Samples rejected, by reason", m.rejected.clone());
         m
     }
 
-    /// Counts a finished request (once per request: the look-ups are not for each sample). `holds_series` says whether the
-    /// tenant has any on this node.
+    /// Records a finished request. Call it once per request, because the label lookups are too slow per sample.
+    /// `holds_series` returns whether the tenant has series on this node.
     pub fn record(&self, tenant: &TenantId, outcome: &WriteOutcome, holds_series: impl FnOnce() -> bool) {
         let label = || TenantLabel { tenant: tenant.as_str().to_owned() };
         for (family, n) in [
@@ -336,7 +329,7 @@ mod tests {
         );
         assert_eq!(r.kind(), Some(Kind::Invalid));
         r.add(Reason::MaxSeriesPerUser, 1, String::new);
-        assert_eq!(r.kind(), Some(Kind::Invalid), "others of its series would wait for one that is too many");
+        assert_eq!(r.kind(), Some(Kind::Invalid), "retries would hold up the sender's other series");
         r.add(Reason::TooManyWindows, 1, String::new);
         assert_eq!(r.kind(), Some(Kind::Unavailable));
     }

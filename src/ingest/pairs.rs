@@ -1,12 +1,14 @@
-//! Senders in pairs: two Prometheus servers that scrape the same targets and send the same series, told apart by a label.
+//! Deduplicates HA pairs: Prometheus servers that scrape the same targets and send the same series, except for one
+//! label.
 //!
-//! *Terms:* servers that scrape the same are *replicas* of a *cluster*, as their external labels say (`limits.ha_replica_label`,
+//! *Terms:* such servers are *replicas* of a *cluster*, identified by their external labels (`limits.ha_replica_label`,
 //! `limits.ha_cluster_label`).
 //!
-//! *Invariants:* samples of the elected replica are stored without its label; those of the others are answered as if they were. Series
-//! without both labels are stored as they are. A request may have series of several clusters.
+//! *Invariants:* samples of the elected replica are stored without the replica label. Samples of other replicas are
+//! dropped but acknowledged. Series that lack either label are stored unchanged. A request may contain series of
+//! several clusters.
 //!
-//! *Not here:* who is elected (`alerting::elections`).
+//! *Not here:* electing replicas (`alerting::elections`).
 
 use std::ops::Range;
 
@@ -18,24 +20,24 @@ use crate::error::Error;
 use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, TenantId};
 
-/// A replica that sends samples.
+/// One sender of an HA pair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Replica {
-    /// Whose samples.
     pub tenant: TenantId,
-    /// Of which cluster it is.
+    /// Value of the cluster label.
     pub cluster: String,
-    /// Its name there.
+    /// Value of the replica label.
     pub name: String,
 }
 
-/// Knows which replicas are elected.
+/// Tracks the elected replica of each HA cluster.
 pub trait Elections: Send + Sync {
-    /// Whether samples of a replica count, which has just sent some. Of a tenant there are `most` clusters at most.
+    /// Records that a replica has just sent samples, and returns whether it is elected. A tenant may have at most
+    /// `max_clusters` clusters.
     fn is_elected(&self, replica: Replica, most: u64) -> BoxFuture<'_, Result<bool, Error>>;
 }
 
-/// How many samples were left out.
+/// Counts of rows dropped because their replica is not elected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Dropped {
     pub(super) samples: u64,
@@ -44,7 +46,7 @@ pub(super) struct Dropped {
 }
 
 impl Ingest {
-    /// Takes out the series of replicas that are not elected, and the label of replicas out of the others.
+    /// Drops the series of non-elected replicas and strips the replica label from the others.
     pub(super) async fn without_replicas(
         &self,
         tenant: &TenantId,

@@ -1,7 +1,15 @@
 //! The write path of a node, from a request's body to its durable samples.
 //!
-//! *Invariants:* order of the stages: room, decode, limits, shards. An outcome is answered only when all stages are done,
-//! and every refused sample is counted in it.
+//! *Terms:* samples are *live* if they are recent enough to go to the heads without a lateness check.
+//!
+//! *Flow:*
+//! 1. Check the request rate and reserve memory.
+//! 2. Decode the body and drop the samples of non-elected HA replicas.
+//! 3. Check the sample rate and the tenant's other limits.
+//! 4. Append to the shards, through `backfill` unless all samples are live.
+//!
+//! *Invariants:* the stages run in this order. The outcome is returned only after all of them, and counts every
+//! rejected sample.
 //!
 //! *Not here:* HTTP (`api::http::write`), the stages themselves (their modules).
 
@@ -32,42 +40,34 @@ use crate::meta::protocol;
 use crate::model::{Batch, TenantId};
 use crate::raft::GroupId;
 
-/// Most samples that go to the shards at the same time, weighed as [`Batch::weight`] does.
+/// Maximum [`Batch::weight`] sent to the shards in one append.
 const MOST_AT_ONCE: usize = 250_000;
 
-/// Accepts samples.
+/// The entry point of a node's write path.
 pub struct Ingest {
-    /// Settings, for limits.
     pub config: LiveConfig,
-    /// To the shards.
     pub distributor: Distributor,
-    /// To the table.
     pub flusher: Arc<Flusher>,
-    /// To the table, for samples that are older than heads take.
+    /// Writes samples that are too old for the heads.
     pub history: HistoryWriter,
-    /// Reads stored samples; there once the node can answer queries.
+    /// Reads stored samples. Set once the node can serve queries.
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
-    /// Says which replicas of senders count; there once rules are evaluated.
+    /// The HA tracker. Set once rule evaluation has started.
     pub elections: OnceLock<Arc<dyn Elections>>,
-    /// Room.
     pub gate: Gate,
-    /// How fast tenants may send.
+    /// Per-tenant rate limits.
     pub rates: Arc<Rates>,
-    /// What the clocks of senders say of this machine's.
+    /// Compares the local clock with those of senders.
     pub senders: SenderClocks,
-    /// Room for new series in the cluster.
+    /// Cluster-wide quota for new series.
     pub rooms: Rooms,
-    /// Series by tenant.
+    /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
-    /// Reused decoders.
     pub decoders: DecoderPool,
-    /// Bounds of decoding.
     pub decode_limits: DecodeLimits,
-    /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Figures of the path.
     pub metrics: Metrics,
-    /// Figures of samples.
+    /// Counters of stored and rejected samples.
     pub outcomes: outcome::Metrics,
 }
 
@@ -77,7 +77,7 @@ impl Ingest {
         self.decode_limits.body_bytes
     }
 
-    /// Stores a remote-write request that `pass` let in, of a `sender` whose address is known.
+    /// Stores an admitted remote-write request. `sender` is the client's address, if known.
     pub async fn write(
         &self,
         mut pass: Pass<'_>,
@@ -88,12 +88,12 @@ impl Ingest {
     ) -> Result<WriteOutcome, IngestError> {
         let (began, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
         self.rates.admit_request(tenant, &limits)?;
-        // The unpacked text, and the batch that is made of it. A body that declares nonsense is refused by the decoder.
+        // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let unpacked = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
         pass.grow(unpacked.saturating_mul(2))?;
         let mut decoder = self.decoders.take();
         decoder.decode(protocol, body, tenant, &self.decode_limits)?;
-        // Labels that refer to a table of symbols may come to much more than the text, and so may rows of small parts.
+        // The batch can be much larger than the message, because of symbol references or many tiny elements.
         pass.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
         let rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
@@ -104,7 +104,7 @@ impl Ingest {
         let sent = decoder.batch.samples.len() + decoder.batch.histograms.len();
         self.rates.admit_samples(tenant, &limits, sent)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
-        // Their sender shall not believe that something is wrong.
+        // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
         outcome.exemplars += dropped.exemplars;
@@ -112,12 +112,12 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Whether the cluster is this node.
     pub(super) fn is_alone(&self) -> bool {
         self.distributor.ways.views.current().nodes.len() == 1
     }
 
-    /// On a node that is alone: compares its clock with that of a sender. Nothing may be refused by a clock that others deny.
+    /// In a single-node cluster, compares the local clock with the sender's. If the senders agree that the local clock
+    /// is wrong, fails with a retryable error instead of rejecting their samples.
     fn compare_clock(&self, sender: Option<IpAddr>, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
         let newest = sender.filter(|_| self.is_alone()).and_then(|sender| Some((sender, batch.times().max()?)));
         let Some((sender, newest)) = newest else { return Ok(()) };
@@ -137,7 +137,7 @@ impl Ingest {
         }
     }
 
-    /// Stores a batch that is decoded already, of which `rejected` was left out.
+    /// Stores a decoded batch. `rejected` holds the rejections from decoding.
     pub async fn store(
         &self,
         tenant: &TenantId,
@@ -166,34 +166,35 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// From when on samples are kept at `now`. A clock that nothing expires by makes nothing too old either.
+    /// The oldest timestamp within retention at `now`. A clock that is not trusted to expire data rejects no samples
+    /// either.
     fn kept_from_ms(&self, limits: &Limits, now: i64) -> i64 {
         let time = || self.distributor.ways.views.current().time.filter(|_| self.clock.is_compared());
         let retention = limits.retention_ms().filter(|_| time().is_some_and(|time| time.is_settled(now)));
         retention.map_or(i64::MIN, |kept| now.saturating_sub(kept))
     }
 
-    /// Whether the node that takes a request says what is late. As long as there are nodes that leave that to the shards, all do.
+    /// Whether the receiving node checks lateness. Until all nodes support that, they all leave it to the shards.
     pub(super) fn judges_late(&self) -> bool {
         self.distributor.ways.views.current().protocol_level() >= protocol::LATENESS
     }
 
-    /// How late samples may be that are out of order, where that is less than what is never late otherwise.
+    /// The tenant's out-of-order window, if it is shorter than the lateness that in-order samples are always allowed.
     pub(super) fn in_order_ms(&self, limits: &Limits) -> Option<i64> {
         let window = limits.out_of_order_time_window.as_millis() as i64;
         (self.judges_late() && window < reach_ms(limits)).then_some(window)
     }
 
-    /// How many series a tenant may have: in the cluster, or on this node as long as others know nothing of rooms.
+    /// The tenant's series limit: cluster-wide, or this node's share until all nodes support series quotas.
     pub(super) fn series_limit(&self, limits: &Limits) -> u64 {
         let limit = limits.max_global_series_per_user;
         if self.judges_late() { limit } else { self.distributor.ways.share_of(limit) }
     }
 
-    /// Appends samples to the heads of their shards: those of a very large request one part after the other, so that no entry
-    /// holds up its shard for long.
+    /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
+    /// entry blocks its shard for long.
     pub(super) async fn append(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        // Apart, so that it does not make every append larger.
+        // Boxed to keep the future of every append small.
         if self.reaches_table(tenant, batch)
             && let Some((rest, mut outcome)) = Box::pin(self.without_flushed(tenant, batch)).await
         {
@@ -233,12 +234,12 @@ impl Ingest {
         self.distributor.append(request).await
     }
 
-    /// Closes every window of the shards that this node leads, and waits until the table holds them; which ones these are.
+    /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.
     pub async fn flush_now(&self) -> Result<Vec<GroupId>, IngestError> {
         self.flusher.flush_all().await
     }
 
-    /// Reads the heads' figures for the gate and the metrics; answers the bytes of all heads.
+    /// Updates the gate and the metrics from the heads' statistics. Returns the bytes of all heads.
     pub fn observe(&self) -> u64 {
         let (mut series, mut samples, mut bytes, mut backlog) = (0, 0, 0, 0);
         for shard in self.distributor.ways.shards.all().iter() {

@@ -1,8 +1,9 @@
-//! A shard's way into its log: sections of concurrent requests leave in one entry.
+//! A shard's proposal queue, which batches the sections of concurrent requests into one entry.
 //!
-//! *Invariants:* sections keep the order in which they were queued; each is answered exactly once, also when the node
-//! stops. Few entries of a shard are under way at once, and those of a replicated one begin [`GATHER`] apart, more the longer
-//! they take: under load sections gather into larger entries, and an idle shard proposes at once.
+//! *Invariants:*
+//! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
+//! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart.
+//!   Entries therefore grow under load, while an idle shard proposes immediately.
 //!
 //! *Not here:* building sections (`ingest::ingester`), replication (`raft`).
 
@@ -19,19 +20,20 @@ use super::entry::append_entry;
 use super::reply::{SectionReply, read_append_reply};
 use crate::raft::Group;
 
-/// Entries of one shard under way at once: one being synced while the next is filled. Of a replicated one the next is
-/// filled until the one before is answered: an entry costs messages to other nodes, more than a few hundred samples do.
+/// Maximum entries in flight for an unreplicated and a replicated shard. The former syncs one entry while it fills the
+/// next. The latter keeps filling until the previous entry completes, because an entry's messages to other nodes cost
+/// more than a few hundred samples.
 const IN_FLIGHT: [usize; 2] = [2, 1];
 
-/// From one entry of a replicated shard to the next: twice as long as the one before took, within these bounds. Entries that
-/// take long say that the nodes are busy, and half as many entries cost them half as many messages
+/// Minimum and maximum interval between entries of a replicated shard. Within these limits, it is twice the latency of
+/// the previous entry: slow entries indicate busy nodes, and fewer entries mean fewer messages
 /// (`docs/decisions/0004-gathering-under-load.md`).
 const GATHER: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
 
-/// Most bytes of sections in one entry (a single larger section still travels alone).
+/// Maximum section bytes per entry. A larger section gets an entry of its own.
 const ENTRY_BYTES: usize = 1 << 20;
 
-/// Sections that may wait per shard before senders wait themselves.
+/// Sections queued per shard before callers have to wait.
 const QUEUED: usize = 1024;
 
 type Answer = Result<SectionReply, IngestError>;
@@ -41,7 +43,7 @@ struct Waiting {
     answer: oneshot::Sender<Answer>,
 }
 
-/// The sending end.
+/// The sending end of the queue.
 #[derive(Clone)]
 pub struct AppendQueue {
     sender: mpsc::Sender<Waiting>,
@@ -63,12 +65,12 @@ impl AppendQueue {
     }
 }
 
-/// Sections on their way into one entry.
+/// Sections collected for the next entry.
 #[derive(Default)]
 struct Gathered {
     sections: Vec<Waiting>,
     bytes: usize,
-    /// The first section that found no room.
+    /// The first section that did not fit.
     carried: Option<Waiting>,
 }
 
@@ -87,7 +89,7 @@ impl Gathered {
         self.carried.is_some() || self.bytes >= ENTRY_BYTES
     }
 
-    /// The sections of one entry; what found no room begins the next.
+    /// Takes the sections of one entry. A section that did not fit starts the next.
     fn take(&mut self) -> Vec<Waiting> {
         let carried = self.carried.take();
         let taken = std::mem::take(self).sections;
@@ -147,7 +149,7 @@ async fn propose(group: &Group, batch: Vec<Waiting>) {
     match outcome {
         Ok(replies) => {
             for (waiting, reply) in batch.into_iter().zip(replies) {
-                // A request that went away no longer listens; what it sent is stored all the same.
+                // The request may have been cancelled; its rows are stored regardless.
                 let _ = waiting.answer.send(Ok(reply));
             }
         }

@@ -1,11 +1,12 @@
-//! How fast tenants may send, over the whole cluster.
+//! Cluster-wide rate limits per tenant.
 //!
-//! *Terms:* the *demand* of a tenant on a node is how much it sends there per second, refused or not, averaged over ten seconds.
+//! *Terms:* a tenant's *demand* on a node is the rate it sends there, admitted or not, averaged over ten seconds.
 //!
-//! *Invariants:* a node lets in what the demand on the other nodes leaves of the rate, and never less than an equal share of it. A request
-//! is let in or refused as a whole; one that is larger than all room is let in, and the next ones wait longer.
+//! *Invariants:* a node admits the part of the rate that the other nodes' demand leaves unused, and at least an equal
+//! share. A request is admitted or rejected in full. It may overdraw the tokens, in which case later requests wait
+//! longer.
 //!
-//! *Not here:* what a node can take at the same time (`gate`), how many series there may be (`rooms`).
+//! *Not here:* the node's own capacity (`gate`), series limits (`rooms`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,37 +23,35 @@ use crate::model::{NodeId, TenantId};
 use crate::peers::Peers;
 use crate::proto::v1::TenantRate;
 
-/// Over how long demand is averaged.
+/// Time constant of the moving average of demand.
 const AVERAGED: Duration = Duration::from_secs(10);
-/// How often nodes ask each other for their demand.
+/// How often nodes poll each other's demand.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node may take to answer.
 const ANSWER: Duration = Duration::from_millis(500);
-/// A tenant without a request for so long is forgotten.
+/// A tenant's state is dropped after this long without a request.
 const FORGOTTEN: Duration = Duration::from_secs(60);
 
-/// The burst where none is set, in seconds of the rate: senders scrape, then send the whole scrape at once.
+/// The default burst, in seconds of the rate. Senders send an entire scrape at once.
 const DEFAULT_BURST_S: f64 = 10.0;
-/// Longest that a tenant is told to wait, seconds.
+/// Maximum retry delay returned to a tenant, seconds.
 const LONGEST_WAIT_S: f64 = 3600.0;
 
-/// What a limit allows.
 #[derive(Debug, Clone, Copy)]
 struct Rate {
     per_second: f64,
-    /// What may come at once.
+    /// Cluster-wide token capacity; 0 selects the default.
     burst: f64,
 }
 
-/// What a tenant sends to this node, and to others.
+/// A token bucket for one limit of one tenant, with the demand that determines its refill rate.
 #[derive(Debug, Default)]
 struct Flow {
-    /// What may come now; below 0 after a request that was larger than that. None before the first one.
+    /// Negative after an overdraft; `None` before the first request.
     room: Option<f64>,
     demand: f64,
-    /// When the two were as they are.
+    /// When `tokens` and `demand` were last updated.
     at: Duration,
-    /// When there is room again.
+    /// When tokens are available again.
     free_at: Duration,
     /// The demand on each of the other nodes, ascending.
     elsewhere: Vec<f64>,
@@ -64,13 +63,13 @@ struct Flows {
     requests: Flow,
 }
 
-/// Holds tenants to the rates of their limits.
+/// Enforces the tenants' rate limits.
 pub struct Rates {
     clock: Arc<dyn Clock>,
     tenants: Mutex<HashMap<TenantId, Flows>>,
 }
 
-/// What a node may let in of a rate.
+/// This node's max-min fair share of `rate`, given the ascending demand on the other nodes.
 fn share(rate: f64, elsewhere: &[f64]) -> f64 {
     let (mut left, mut sharers) = (rate, elsewhere.len() as f64 + 1.0);
     for demand in elsewhere.iter().take_while(|demand| **demand < rate) {
@@ -88,7 +87,7 @@ impl Flow {
         self.demand * (-passed / AVERAGED.as_secs_f64()).exp()
     }
 
-    /// Lets `n` in, or says when there will be room.
+    /// Takes `n` tokens, or returns how long to wait.
     fn take(&mut self, n: f64, rate: Rate, now: Duration) -> Result<(), Duration> {
         let own = share(rate.per_second, &self.elsewhere);
         let passed = now.saturating_sub(self.at).as_secs_f64();
@@ -109,18 +108,17 @@ impl Flow {
 }
 
 impl Rates {
-    /// Nobody has sent anything yet.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self { clock, tenants: Mutex::default() }
     }
 
-    /// Lets a request of a tenant in, or says when to come again.
+    /// Applies the request rate limit. The error includes the retry delay.
     pub fn admit_request(&self, tenant: &TenantId, limits: &Limits) -> Result<(), IngestError> {
         let rate = Rate { per_second: limits.request_rate, burst: limits.request_burst_size as f64 };
         self.admit(tenant, limits, ("requests", "limits.request_rate"), 1, rate, |flows| &mut flows.requests)
     }
 
-    /// Lets the samples of a request in, or says when to come again.
+    /// Applies the sample rate limit. The error includes the retry delay.
     pub fn admit_samples(&self, tenant: &TenantId, limits: &Limits, samples: usize) -> Result<(), IngestError> {
         let rate = Rate { per_second: limits.ingestion_rate, burst: limits.ingestion_burst_size as f64 };
         self.admit(tenant, limits, ("samples", "limits.ingestion_rate"), samples, rate, |flows| &mut flows.samples)
@@ -153,7 +151,7 @@ impl Rates {
         })
     }
 
-    /// The demand on this node, of tenants whose rate is limited.
+    /// The demand of each rate-limited tenant on this node.
     pub fn demands(&self) -> Vec<TenantRate> {
         let (now, tenants) = (self.clock.monotonic(), self.tenants.lock());
         let demand = |(tenant, flows): (&TenantId, &Flows)| TenantRate {
@@ -164,7 +162,7 @@ impl Rates {
         tenants.iter().map(demand).collect()
     }
 
-    /// Takes over what the other nodes say of the demand on them.
+    /// Records the demand that the other nodes reported, and drops idle tenants.
     fn hear(&self, replies: &[Vec<TenantRate>]) {
         let mut elsewhere: BTreeMap<&str, (Vec<f64>, Vec<f64>)> = BTreeMap::new();
         for rate in replies.iter().flatten() {
@@ -183,8 +181,8 @@ impl Rates {
         }
     }
 
-    /// Keeps asking the other nodes while rates are limited. Those that do not answer, or are of a release without rates, count as
-    /// nodes that nobody sends to. Works until dropped.
+    /// Polls the other nodes' demand while any tenant is rate-limited, until dropped. Nodes that do not respond, or
+    /// whose release lacks rate limits, count as having no demand.
     pub async fn compare(self: Arc<Self>, me: NodeId, views: Views, peers: Peers) {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -229,7 +227,7 @@ mod tests {
         send(12_500).unwrap();
         let refused = send(1).unwrap_err();
         assert_eq!(refused.kind(), Kind::Unavailable);
-        assert!(refused.to_string().contains("limits.ingestion_rate (1000 a second): send again in 3 s"), "{refused}");
+        assert!(refused.to_string().contains("limits.ingestion_rate (1000 per second): retry in 3 s"), "{refused}");
         let mut taken = 12_500;
         for second in 1..=100 {
             clock.set(second * 1000);
@@ -258,17 +256,17 @@ mod tests {
         let mut taken = [0, 0];
         for tick in 0..600 {
             clock.set(tick * 500);
-            // The second node gets 200 samples a second, the first one more than there may be.
+            // The second node receives 200 samples per second, the first more than the limit.
             for (node, n) in [(0, 1000), (1, 100)] {
                 taken[node] += if nodes[node].admit_samples(&tenant, &limits(), n).is_ok() { n } else { 0 };
             }
             nodes[0].hear(&[nodes[1].demands()]);
             nodes[1].hear(&[nodes[0].demands()]);
         }
-        assert_eq!(taken[1], 60_000, "nothing is refused there");
+        assert_eq!(taken[1], 60_000, "the second node rejects nothing");
         assert!((240_000..=262_000).contains(&taken[0]), "{taken:?}");
         clock.set(1_000_000);
         nodes[0].hear(&[]);
-        assert!(nodes[0].demands().is_empty(), "who sends nothing is forgotten");
+        assert!(nodes[0].demands().is_empty(), "idle tenants are dropped");
     }
 }

@@ -1,9 +1,9 @@
-//! Rows that another node sends to a shard led here.
+//! Receives rows that another node forwards to a shard led here.
 //!
-//! *Invariants:* they go through the same gate as requests of clients, before they are unpacked. Nothing is sent on to a
-//! third node: a shard that is not led here is refused, with whoever leads it. A row that is not the shard's is refused.
+//! *Invariants:* forwarded rows pass the same gate as client requests, before they are decompressed. They are never
+//! forwarded again: if the shard is not led here, the failure names its leader. Rows of another shard are rejected.
 //!
-//! *Not here:* the other side (`ingest::distributor`), bytes (`ingest::rows`).
+//! *Not here:* the sending side (`ingest::distributor`), the encoding (`ingest::rows`).
 
 use std::sync::Arc;
 
@@ -34,11 +34,11 @@ impl Ingest {
         }
     }
 
-    /// Appends rows of series that the sender's replica knows.
+    /// Appends rows that the sender has already resolved to series ids.
     async fn take_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
         let (shard, _) = self.led_here(request)?;
         let _pass = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
-        // What cannot be read must not come into the log, where it would stop every replica.
+        // A malformed section must not enter the log, where it would stop every replica.
         check_known(&request.section).map_err(malformed)?;
         let answered = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
         Ok(AppendReply { section_reply: append_reply(&[answered]), ..AppendReply::default() })
@@ -47,7 +47,7 @@ impl Ingest {
     async fn take_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
         let (shard, map) = self.led_here(&request)?;
         if !request.section.is_empty() {
-            return Err(refusal(Wire::Invalid, "rows and a section of rows in one request".into()));
+            return Err(refusal(Wire::Invalid, "the request contains both rows and a section".into()));
         }
         let mut pass = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
         let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
@@ -61,7 +61,7 @@ impl Ingest {
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let batch = &decoder.batch;
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
-            return Err(refusal(Wire::Invalid, format!("a row is not of shard {}", shard.id)));
+            return Err(refusal(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
         let (series_limit, in_order_ms) = (self.series_limit(limits), self.in_order_ms(limits));
@@ -83,7 +83,8 @@ impl Ingest {
         shard.append(request, &all, &metadata).await.map_err(|e| failure(&e))
     }
 
-    /// The shard of a request, if it is led here, and the map it is of. Whether it still takes anything it says itself.
+    /// Returns the request's shard and its shard map, if this node leads it. The shard itself reports whether it is
+    /// sealed.
     fn led_here(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
         let no_replica = || refusal(Wire::NotFound, format!("no replica of {} here", group.name()));
@@ -93,9 +94,9 @@ impl Ingest {
         let map = match state.epochs.iter().find(|map| map.epoch == epoch) {
             Some(map) => *map,
             None if epoch > newest => {
-                return Err(refusal(Wire::Unavailable, format!("this node knows epoch {newest}, not {epoch} yet")));
+                return Err(refusal(Wire::Unavailable, format!("this node is at epoch {newest}, not yet {epoch}")));
             }
-            None => return Err(refusal(Wire::StaleEpoch, format!("epoch {epoch} is over, now is {newest}"))),
+            None => return Err(refusal(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
         };
         if request.shards != map.shards {
             let what = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
@@ -111,7 +112,7 @@ impl Ingest {
 }
 
 fn malformed(e: Malformed) -> Failure {
-    refusal(Wire::Invalid, format!("rows of another node: {e}"))
+    refusal(Wire::Invalid, format!("decode forwarded rows: {e}"))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! What closing windows before their time would free, for a node whose heads take too much memory.
+//! Estimates how much memory closing windows early would free on a node under memory pressure.
 //!
-//! *Invariants:* series that are being written free nothing: they come back with their next sample. Of two flushes in a row for want
-//! of memory one at least frees what it promised.
+//! *Invariants:* series that are being written do not count as freeable, because their next sample recreates them. At
+//! least one of any two consecutive early flushes frees the estimated amount.
 //!
-//! *Not here:* closing and flushing (`flush`), how often that may be.
+//! *Not here:* closing and flushing, and how often that happens (`flush`).
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,18 @@ pub(super) struct Memory {
     pub(super) used: u64,
     /// Bytes that a flush of all open windows would free: their samples, and series that are not being written.
     freeable: u64,
-    /// Samples in open windows.
+    /// Bytes of samples in open windows.
     samples: u64,
 }
 
 impl Memory {
-    /// Adds a head; its open windows.
+    /// Adds a head to the totals and returns its open windows.
     pub(super) fn add(&mut self, head: &Head) -> Vec<WindowInfo> {
         let mut open = head.windows();
         open.retain(|window| window.state == WindowState::Open);
         let (stats, samples) = (head.stats(), open.iter().map(|window| window.bytes).sum::<u64>());
         let (used, series) = (stats.bytes as u64, stats.series as u64);
-        // Tables shrink in steps: some of what a series takes may stay.
+        // Tables shrink in steps, so count only three quarters of a series' memory.
         let each = used.saturating_sub(samples) / series.max(1) / 4 * 3;
         self.used += used;
         self.samples += samples;
@@ -34,21 +34,21 @@ impl Memory {
         open
     }
 
-    /// Bytes to be freed, so that heads are well below the `pressure` of three quarters of their bound; `None` if less than an eighth
-    /// of the bound can be freed.
+    /// Bytes to free to bring the heads well below `pressure`, which is three quarters of their limit. Returns `None`
+    /// if less than an eighth of the limit can be freed.
     pub(super) fn relief(&self, pressure: u64) -> Option<u64> {
         let eighth = pressure / 6;
         let wanted = self.used.saturating_sub(eighth * 5);
         (self.freeable >= eighth).then(|| wanted.min(self.freeable))
     }
 
-    /// Bytes of samples with which so many go in all: series go with their samples.
+    /// Bytes of samples to flush in order to free `freed` bytes in total, since series are freed with their samples.
     pub(super) fn samples_with(&self, freed: u64) -> u64 {
         freed / (self.freeable / self.samples.max(1)).max(1)
     }
 }
 
-/// The largest windows that have so many bytes together, one at least.
+/// Picks the largest windows until they add up to `target_bytes`.
 pub(super) fn largest<Window: Ord>(mut windows: Vec<(u64, Window)>, wanted: u64) -> BTreeSet<Window> {
     windows.sort_unstable_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
     let mut sum = 0;
@@ -68,7 +68,7 @@ mod tests {
     use crate::model::labels::series_hash;
     use crate::model::{Labels, TenantId};
 
-    /// Some series that stay, others that are replaced each few minutes, a sample of each a minute.
+    /// Writes one minute of samples for `stay` stable series and `replaced` series that churn every `every` minutes.
     fn write(head: &mut Head, minute: u64, stay: u64, replaced: u64, every: u64) {
         let tenant = TenantId::anonymous();
         let others = (0..replaced).map(|n| format!("pod-{n}-{}", (minute + n) / every));
@@ -125,7 +125,7 @@ mod tests {
                     assert!(head.mark_flushed(start, generation));
                 }
                 let freed = memory.used.saturating_sub(head.bytes() as u64);
-                // Tables as small as here have fixed costs, which are no series'.
+                // Tables this small have a fixed overhead that belongs to no series.
                 in_vain = if freed < promised / 4 * 3 { in_vain + 1 } else { 0 };
                 flushes += 1;
                 assert!(in_vain < 2, "seed {seed}, minute {minute}: {freed} bytes of {promised}, twice in a row");

@@ -1,15 +1,15 @@
-//! What a shard answers to an entry: per section, series made and rows refused.
+//! The state machine's reply to an append entry: the series created and rows rejected, per section.
 //!
-//! *Invariants:* a section all of whose rows were stored answers two bytes, so the common answer costs nothing.
-//! Rows are numbered as in the section: floats first, then histograms. A shard that is sealed answers no byte at all.
+//! *Invariants:* the usual reply, for a section whose rows were all stored, takes two bytes. Rows are numbered as in
+//! the section: floats first, then histograms. A sealed shard returns an empty reply.
 //!
-//! *Not here:* the words a client reads (`ingest::outcome`).
+//! *Not here:* messages for clients (`ingest::outcome`).
 
 use bytes::Bytes;
 
 use super::codec::{Malformed, Reader, put_varint};
 
-/// Why a row was not stored, as `apply` decides it.
+/// Why `apply` did not store a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Refused {
@@ -29,7 +29,7 @@ impl Refused {
     }
 }
 
-/// The answer to one section.
+/// The state machine's reply to one section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SectionReply {
     /// Series that were new to the shard.
@@ -40,7 +40,7 @@ pub struct SectionReply {
     pub dropped_exemplars: u64,
 }
 
-/// The answer to an append: one reply a section.
+/// Encodes the reply to an append entry.
 pub fn append_reply(sections: &[SectionReply]) -> Bytes {
     let mut out = Vec::with_capacity(2 * sections.len());
     for section in sections {
@@ -53,14 +53,14 @@ pub fn append_reply(sections: &[SectionReply]) -> Bytes {
             last = *row;
         }
     }
-    // Behind everything else: releases that do not know of it stop reading before.
+    // Written last, because older releases stop reading before it.
     if sections.iter().any(|section| section.dropped_exemplars > 0) {
         sections.iter().for_each(|section| put_varint(&mut out, section.dropped_exemplars));
     }
     out.into()
 }
 
-/// Reads the answer to an append of `sections` sections.
+/// Decodes the reply to an entry with `sections` sections.
 pub fn read_append_reply(bytes: &[u8], sections: usize) -> Result<Vec<SectionReply>, Malformed> {
     let mut r = Reader::new(bytes);
     let mut replies = (0..sections)

@@ -1,13 +1,17 @@
-//! How many series each tenant may still begin, over the whole cluster.
+//! Series quotas: enforces each tenant's limit of active series across the cluster.
 //!
-//! *Terms:* a series is active while it got a sample within `limits.active_series_idle_timeout`. Each tenant has a *home*, a node
-//! that grants room for new series to those that lead its shards.
+//! *Terms:*
+//! - A series is *active* if it received a sample within `limits.active_series_idle_timeout`.
+//! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
-//! *Invariants:* as long as the home stays the same, active and granted series never exceed the limit, and nothing is refused
-//! while there is room: before it refuses, the home asks all nodes anew. If the home does not answer the next node in rank takes its
-//! place, and in the end the one that asks: a limit does not stop the cluster. Known series need no room.
+//! *Invariants:*
+//! - While the coordinator stays the same, active plus granted series never exceed the limit.
+//! - No series is rejected while quota remains: the coordinator polls all nodes before it denies a request.
+//! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
+//!   limit therefore never blocks the cluster.
+//! - Existing series need no quota.
 //!
-//! *Not here:* which series are new (`ingester`), series that are granted and not applied yet (`series_budget`).
+//! *Not here:* identifying new series (`ingester`), series that are granted but not applied yet (`series_budget`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -26,22 +30,22 @@ use crate::model::{NodeId, TenantId};
 use crate::peers::{Peers, Pulses};
 use crate::proto::v1::{RoomReply, RoomRequest};
 
-/// How long the home may take to answer, and other nodes whom it asks.
+/// Timeouts for a request to the coordinator, and for the coordinator's polls of other nodes.
 const ANSWER: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
-/// How often the home asks all nodes how many series they have, at most.
+/// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 const REFRESH: Duration = Duration::from_secs(1);
-/// A grant that was not heard of for so long is lost.
+/// A grant expires if its node does not confirm it within this time.
 const GRANT_LOST: Duration = Duration::from_secs(2);
-/// A node that gave no sign of life for so long is nobody's home.
+/// A node that has not responded to probes for this long is not chosen as coordinator.
 const SILENT: Duration = Duration::from_secs(1);
-/// From how many tenants on those are forgotten for which no room was wanted for a while, whenever the table has to grow.
+/// From this many tenants on, idle tenants are evicted whenever the map would have to grow.
 const FORGETS_FROM: usize = 1000;
 const HOME_FORGOTTEN: Duration = Duration::from_secs(600);
 
-/// Asks another node; `None` if it does not answer, or knows nothing of rooms.
+/// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
 pub type AskRoom = Arc<dyn Fn(NodeId, RoomRequest) -> BoxFuture<'static, Option<RoomReply>> + Send + Sync>;
 
-/// Asks over the connections to the other nodes.
+/// Sends quota requests over the peer connections.
 pub fn over(peers: Peers) -> AskRoom {
     Arc::new(move |node, request| {
         let peers = peers.clone();
@@ -49,57 +53,53 @@ pub fn over(peers: Peers) -> AskRoom {
     })
 }
 
-/// Grants room, and asks for it.
+/// Requests series quota, and grants it for the tenants that this node coordinates.
 pub struct Rooms {
-    /// This node.
     pub me: NodeId,
-    /// Which nodes there are.
+    /// Provides the node list and the current epoch.
     pub views: Views,
-    /// Signs of life of the others.
+    /// Probe results of the other nodes.
     pub pulses: Pulses,
     /// The replicas of this node.
     pub shards: Shards,
     /// Series that are granted and not applied yet.
     pub budgets: SeriesBudgets,
-    /// For times of grants.
     pub clock: Arc<dyn Clock>,
-    /// To the other nodes.
     pub ask: AskRoom,
-    /// Tenants whose home this node is.
+    /// The tenants that this node coordinates.
     pub homes: Mutex<HashMap<TenantId, Home>>,
-    /// Number of the last question of this node.
+    /// Sequence number of this node's last quota request.
     pub number: AtomicU64,
 }
 
-/// Room that was granted.
+/// Quota granted for new series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
-    /// For how many series.
     pub series: u64,
-    /// Number of the question.
+    /// Sequence number of the request.
     pub number: u64,
 }
 
-/// The series of a tenant, as its home knows them.
+/// The coordinator's view of a tenant's series.
 #[derive(Debug, Default)]
 pub struct Home {
     nodes: BTreeMap<NodeId, Share>,
-    /// When all nodes were last asked; none once a shard has another leader, as its series would count twice.
+    /// When all nodes were last polled. Cleared when a shard's leader changes, because its series could count twice.
     refreshed: Option<Duration>,
-    /// When a shard last got another leader: rows on their way to the one before ask for room again.
+    /// When a shard's leader last changed. Rows in flight to the old leader request quota again.
     led_anew: Option<Duration>,
 }
 
 /// The series of a tenant on one node.
 #[derive(Debug, Default)]
 struct Share {
-    /// In the heads of the shards it leads, or on their way there.
+    /// Active and reserved series in the shards that the node leads.
     active: u64,
-    /// Changes with the shards it leads.
+    /// Hash of the set of shards that the node leads.
     leads: u64,
-    /// The last grant, which it may not have heard of yet.
+    /// The last grant and its time. The node may not have received it yet.
     granted: Option<(Grant, Duration)>,
-    /// When it last said what it has.
+    /// When the node last reported its count.
     noted: Duration,
 }
 
@@ -110,7 +110,7 @@ impl Home {
         self.nodes.values().map(|share| share.active + granted(share)).sum()
     }
 
-    /// Notes what a node has, its last grants up to a number included.
+    /// Records a node's series count, which includes its grants up to number `usage.accounted`.
     fn note(&mut self, node: NodeId, has: RoomReply, now: Duration) {
         let share = self.nodes.entry(node).or_default();
         if share.leads != has.leads {
@@ -120,8 +120,8 @@ impl Home {
         share.granted = share.granted.take().filter(|(grant, _)| grant.number > has.accounted);
     }
 
-    /// Notes what all nodes but one answered that were asked at some time; others have nothing any more. Nodes that asked for room
-    /// since then may have said more than their answers do.
+    /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond count as
+    /// empty. A count from a quota request made since `polled_at` may be newer, and is kept.
     fn refresh(&mut self, answers: &[(NodeId, RoomReply)], but: NodeId, asked: Duration, now: Duration) {
         let is_older = |share: &Share| share.noted < asked;
         let answered = |node: &NodeId| answers.iter().any(|(other, _)| other == node);
@@ -134,9 +134,9 @@ impl Home {
         self.refreshed = Some(now);
     }
 
-    /// Grants a node as much of what it wants as there is room for; all or nothing, unless it may be `partial`.
+    /// Grants the requested quota if it is available. Otherwise grants the remainder if `partial`, or returns `None`.
     fn grant(&mut self, request: &RoomRequest, now: Duration, partial: bool) -> Option<u64> {
-        // A node asks for one thing after the other.
+        // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
         self.nodes.entry(NodeId(request.node)).or_default().granted = None;
         let left = request.limit.saturating_sub(self.total(now));
         if left < request.wanted && !partial {
@@ -149,7 +149,7 @@ impl Home {
 }
 
 impl Rooms {
-    /// Asks for room for new series of a tenant that may have `limit`; 0 is no limit.
+    /// Requests quota for `wanted` new series of a tenant. A `limit` of 0 means unlimited.
     pub async fn grant(&self, tenant: &TenantId, limit: u64, wanted: u64) -> Grant {
         let number = self.number.fetch_add(1, Ordering::Relaxed) + 1;
         if limit == 0 || wanted == 0 {
@@ -167,7 +167,7 @@ impl Rooms {
         Grant { series: self.decide(tenant, &request).await, number }
     }
 
-    /// Answers another node: that asks for room, or for the series that are here.
+    /// Handles another node's request for quota, or its poll of the local series count.
     pub async fn answer(&self, request: RoomRequest) -> RoomReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return RoomReply::default() };
         if request.node != 0 {
@@ -176,13 +176,13 @@ impl Rooms {
         self.here(&tenant)
     }
 
-    /// Active series of a tenant in the shards that are led here, and those on their way there.
+    /// A tenant's active and reserved series in the shards led here.
     pub fn active_here(&self, tenant: &TenantId) -> u64 {
         self.here(tenant).active
     }
 
-    /// The nodes that may grant a tenant's room, this one included: each node ranks those alike that give signs of life, and asks the
-    /// first that answers.
+    /// The tenant's candidate coordinators in rank order: this node and all reachable ones. Every node computes the
+    /// same ranking and uses the first candidate that responds.
     fn homes_of(&self, tenant: &TenantId) -> Vec<NodeId> {
         let (state, now) = (self.views.current(), self.clock.monotonic());
         let rank = |node: &NodeId| xxh3_64_with_seed(tenant.as_str().as_bytes(), node.0);
@@ -192,7 +192,7 @@ impl Rooms {
         homes
     }
 
-    /// As the tenant's home: how many of the wanted series there is room for.
+    /// Decides, as coordinator, how many of the requested series to grant.
     async fn decide(&self, tenant: &TenantId, request: &RoomRequest) -> u64 {
         if let Some(granted) = self.decide_at_once(tenant, request) {
             return granted;
@@ -205,7 +205,7 @@ impl Rooms {
         home.grant(request, now, true).unwrap_or(0)
     }
 
-    /// The same by what is known, if that is enough: all of it, or what is left if all nodes were just asked.
+    /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
     fn decide_at_once(&self, tenant: &TenantId, request: &RoomRequest) -> Option<u64> {
         let (now, mut homes) = (self.clock.monotonic(), self.homes.lock());
         let age = |home: &Home| home.refreshed.map(|at| now.saturating_sub(at));
@@ -220,7 +220,7 @@ impl Rooms {
         home.grant(request, now, is_settled && age < REFRESH)
     }
 
-    /// Asks all nodes but one how many series of a tenant they have; those that do not answer have none.
+    /// Polls all nodes other than `except` for a tenant's series count. Nodes that do not respond are omitted.
     async fn ask_all(&self, tenant: &TenantId, but: NodeId) -> Vec<(NodeId, RoomReply)> {
         let state = self.views.current();
         let question = RoomRequest { tenant: tenant.as_str().to_owned(), ..RoomRequest::default() };
@@ -256,7 +256,7 @@ mod tests {
     use crate::peers::Pulse;
     use crate::raft::{ReplicaId, StateMachine};
 
-    /// What the first of three nodes asks the others by.
+    /// The quota state of the first node in a three-node cluster.
     fn of_three(ask: AskRoom) -> Rooms {
         let ((mut machine, views), cluster) = (Machine::new(), ClusterId(uuid::Uuid::from_u128(1)));
         let node = Node { id: NodeId(1), name: "one".into(), ..Node::default() };
@@ -290,7 +290,7 @@ mod tests {
         let (asked, answers) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(vec![Some(3), None])));
         let seen = Arc::clone(&asked);
         let rooms = of_three(Arc::new(move |node, request| {
-            // Without a node it is the question how many series there are.
+            // Node 0 marks a poll of the series count.
             let granted = if request.node == 0 { None } else { answers.lock().pop().flatten() };
             if request.node != 0 {
                 seen.lock().push(node);
@@ -302,7 +302,7 @@ mod tests {
         let homes = rooms.homes_of(&tenant);
         assert_eq!(rooms.grant(&tenant, 10, 20).await.series, 3);
         assert_eq!(*asked.lock(), homes[..2]);
-        assert_eq!(rooms.grant(&tenant, 10, 20).await.series, 10, "nobody answers, and the limit holds");
+        assert_eq!(rooms.grant(&tenant, 10, 20).await.series, 10, "the limit holds without other nodes");
         assert_eq!(*asked.lock(), [&homes[..2], &homes[..2]].concat());
     }
 
@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(home.grant(&wants(2, 1, 600), now, false), None);
         assert_eq!(home.grant(&wants(2, 1, 600), now, true), Some(400));
         home.note(NodeId(1), has(0, 0), now);
-        assert_eq!(home.total(now), 1000, "the first node has not heard of its grant yet");
+        assert_eq!(home.total(now), 1000, "the first node has not received its grant yet");
         home.note(NodeId(1), has(600, 1), now);
         assert_eq!(home.total(now), 1000);
         home.note(NodeId(2), has(300, 1), now);
@@ -352,7 +352,7 @@ mod tests {
     fn an_answer_that_is_overtaken_by_a_request_of_its_node_does_not_count() {
         let mut home = Home::default();
         let at = Duration::from_millis;
-        // Both nodes are asked at 10 for one of them, and the second one takes room meanwhile.
+        // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
         home.note(NodeId(1), has(0, 1), at(10));
         let none = RoomReply::default();
         for (number, active) in [(1, 0), (2, 300)] {
@@ -361,7 +361,7 @@ mod tests {
         }
         home.refresh(&[(NodeId(2), none)], NodeId(1), at(10), at(12));
         assert_eq!(home.grant(&wants(1, 1, 600), at(12), true), Some(400));
-        // Later it has none any more, and a node that does not answer has none.
+        // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
         home.refresh(&[(NodeId(2), RoomReply { accounted: 2, ..none })], NodeId(3), at(20), at(21));
         assert_eq!(home.total(at(21)), 0);
     }

@@ -1,9 +1,10 @@
-//! Whom to ask next to take a shard's rows, and when.
+//! Chooses the next node to send a shard's rows to, and the backoff between rounds.
 //!
-//! *Invariants:* pure: decides from what is known now and what was refused before. Nobody is asked twice without a pause
-//! in between, and after a pause everything is asked anew: rows that are stored twice count once.
+//! *Invariants:* the choice is a pure function of the current candidates and the earlier failures. No node is tried
+//! twice without a pause in between. After a pause all nodes are tried again, which is safe because appends are
+//! idempotent.
 //!
-//! *Not here:* asking (`ingest::distributor`), the clock and the deadline (there too).
+//! *Not here:* sending, the clock and the deadline (`ingest::distributor`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,51 +15,48 @@ use crate::env::Rng;
 use crate::model::NodeId;
 use crate::raft::GroupId;
 
-/// First pause, and the longest: each is twice the one before.
+/// Initial and maximum backoff. It doubles with each round.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 
-/// What is known of where a shard is led.
+/// The nodes that may lead a shard.
 #[derive(Debug, Clone, Default)]
 pub struct Known {
-    /// This node.
     pub me: NodeId,
-    /// Whether the replica of this node believes it leads.
+    /// Whether the local replica is in the leader state.
     pub leads_here: bool,
-    /// Whom the replica of this node follows.
+    /// The leader that the local replica follows.
     pub followed: Option<NodeId>,
-    /// Who led when this node last sent rows.
+    /// The leader when this node last sent rows.
     pub hint: Option<NodeId>,
     /// Nodes that should have a replica.
     pub placed: Vec<NodeId>,
 }
 
-/// What to do next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// Append to the replica of this node.
     Here,
     /// Send the rows to a node.
     Send(NodeId),
-    /// Nobody is left to ask: wait, then see what is known.
+    /// All candidates have failed: wait, then start again.
     Pause(Duration),
 }
 
 /// The attempts for one shard and one request.
 #[derive(Debug, Default)]
 pub struct Attempts {
-    /// Asked since the last pause.
+    /// Nodes tried since the last pause.
     asked: Vec<NodeId>,
-    /// Who leads, by the last answer.
+    /// The leader most recently named in a response.
     told: Option<NodeId>,
     pauses: u32,
-    /// How many refused.
+    /// Number of failed attempts.
     pub refusals: u32,
-    /// Who refused last, and in which words.
+    /// The node and error message of the last failed attempt.
     pub last: Option<(NodeId, String)>,
 }
 
 impl Attempts {
-    /// The next step.
     pub fn next(&mut self, known: &Known, rng: &dyn Rng) -> Step {
         if known.leads_here && !self.asked.contains(&known.me) {
             return Step::Here;
@@ -74,12 +72,12 @@ impl Attempts {
         let (first, longest) = PAUSES;
         let pause = first.saturating_mul(1 << self.pauses.min(8)).min(longest);
         self.pauses += 1;
-        // Between half of it and all, so that requests that failed together do not come back together.
+        // Shorten the pause by up to half, so that requests that failed together do not retry together.
         let jitter = rng.below(pause.as_micros() as u64 / 2 + 1);
         Step::Pause(pause - Duration::from_micros(jitter))
     }
 
-    /// Notes that `node` did not take the rows, and whom it named as the leader.
+    /// Records a failed attempt on `node`, and the leader it named.
     pub fn refused(&mut self, node: NodeId, leader: Option<NodeId>, why: String) {
         self.asked.push(node);
         self.told = leader.or(self.told);
@@ -88,27 +86,25 @@ impl Attempts {
     }
 }
 
-/// Who led shards without a leader here when they were last asked.
+/// The last known leader of each shard that is led by another node.
 #[derive(Debug, Default)]
 pub struct Hints(Mutex<HashMap<GroupId, NodeId>>);
 
 impl Hints {
-    /// Who led a shard's group.
     pub fn get(&self, group: GroupId) -> Option<NodeId> {
         self.0.lock().get(&group).copied()
     }
 
-    /// Notes who leads.
     pub fn set(&self, group: GroupId, node: NodeId) {
         self.0.lock().insert(group, node);
     }
 
-    /// Forgets groups that are over.
+    /// Drops the hints for groups that no longer exist.
     pub fn retain(&self, lives: impl Fn(&GroupId) -> bool) {
         self.0.lock().retain(|group, _| lives(group));
     }
 
-    /// Forgets that `node` leads.
+    /// Removes the group's hint if it points to `node`.
     pub fn forget(&self, group: GroupId, node: NodeId) {
         let mut hints = self.0.lock();
         if hints.get(&group) == Some(&node) {
@@ -130,7 +126,7 @@ mod tests {
         Known { me: ME, leads_here, followed: node(followed), hint: node(hint), placed }
     }
 
-    /// What is done when these nodes refused, each naming a leader (0: nobody).
+    /// The next step after these nodes have failed, each naming a leader (0 for none).
     fn after(refused: &[(u64, u64)], known: &Known) -> Step {
         let mut attempts = Attempts::default();
         for (node, leader) in refused {
@@ -148,17 +144,17 @@ mod tests {
         let none: &[(u64, u64)] = &[];
         let cases = [
             ("the leader is here", none, known(true, 1, 2, &[1, 2, 3]), Step::Here),
-            ("the replica here knows it", none, known(false, 2, 3, &[1, 2, 3]), send(2)),
+            ("the local replica has a leader", none, known(false, 2, 3, &[1, 2, 3]), send(2)),
             ("no replica here", none, known(false, 0, 3, &[2, 3]), send(3)),
             ("nothing but the placement", none, known(false, 0, 0, &[1, 2, 3]), send(2)),
             ("nothing at all", none, known(false, 0, 0, &[]), pause),
             ("only here, and not leading", none, known(false, 1, 1, &[1]), pause),
-            ("an answer knows better", &[(2, 4)], known(false, 2, 3, &[1, 2, 3]), send(4)),
-            ("also than what is believed here", &[(1, 4)], known(true, 1, 3, &[1, 2, 3]), send(4)),
-            ("the leader does not answer", &[(2, 0)], known(false, 2, 0, &[1, 2, 3]), send(3)),
+            ("a redirect wins", &[(2, 4)], known(false, 2, 3, &[1, 2, 3]), send(4)),
+            ("a redirect wins over local state", &[(1, 4)], known(true, 1, 3, &[1, 2, 3]), send(4)),
+            ("the leader does not respond", &[(2, 0)], known(false, 2, 0, &[1, 2, 3]), send(3)),
             ("each names the other", &[(2, 3), (3, 2)], known(false, 2, 3, &[1, 2, 3]), pause),
-            ("an answer names this node", &[(2, 1)], known(false, 2, 2, &[1, 2]), pause),
-            ("an answer names this node rightly", &[(2, 1)], known(true, 2, 2, &[1, 2]), Step::Here),
+            ("a redirect names this node", &[(2, 1)], known(false, 2, 2, &[1, 2]), pause),
+            ("a redirect names this node rightly", &[(2, 1)], known(true, 2, 2, &[1, 2]), Step::Here),
             ("all refused", &[(1, 0), (2, 0), (3, 0)], known(true, 2, 3, &[1, 2, 3]), pause),
         ];
         for (what, refused, known, want) in cases {
@@ -187,7 +183,7 @@ mod tests {
         for _ in 0..8 {
             assert_eq!(attempts.next(&known, &rng), Step::Send(NodeId(2)));
             attempts.refused(NodeId(2), None, "away".into());
-            let Step::Pause(pause) = attempts.next(&known, &rng) else { panic!("asked twice") };
+            let Step::Pause(pause) = attempts.next(&known, &rng) else { panic!("retried without a pause") };
             pauses.push(pause.as_micros() as u64);
         }
         for (pause, full) in pauses.iter().zip([20, 40, 80, 160, 250, 250, 250, 250].map(|ms| ms * 1000)) {

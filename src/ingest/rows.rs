@@ -1,9 +1,9 @@
-//! Rows of one request for one shard, as bytes between nodes.
+//! The wire format for forwarding one request's rows to a shard's leader.
 //!
-//! *Invariants:* a batch that was read fulfils what [`Batch`] promises, whatever the bytes were: label sets are canonical,
-//! ranges lie inside their tables, histograms are valid. How much memory reading takes is known before it is taken.
+//! *Invariants:* for any input, a decoded batch satisfies the invariants of [`Batch`]: label sets are canonical, ranges
+//! are in bounds and histograms are valid. The memory needed for decoding is known before it is allocated.
 //!
-//! *Not here:* who sends them where (`ingest::distributor`), sections (`ingest::entry`).
+//! *Not here:* routing (`ingest::distributor`), sections (`ingest::entry`).
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
@@ -23,22 +23,22 @@ use crate::peers::MESSAGE_BYTES;
 use crate::raft::{GroupId, RaftError};
 
 const VERSION: u8 = 1;
-/// Most bytes of rows, and of their labels written out.
+/// Limit on the uncompressed rows, and separately on their expanded labels.
 const MOST_BYTES: usize = 128 << 20;
-/// Rows that are shorter are sent as they are.
+/// Smaller payloads are sent uncompressed.
 const COMPRESS_FROM: usize = 4 << 10;
-/// Of zstd: the network between nodes is faster than any higher level.
+/// Higher levels are slower than the network between nodes.
 const LEVEL: i32 = 1;
-/// Room that a message needs beside its rows.
+/// Bytes reserved for the other fields of the message.
 const ENVELOPE: usize = 1 << 10;
 
 thread_local! {
-    // Making one costs as much as using it for a small request.
+    // Reused, because creating a context costs as much as compressing a small request.
     static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
     static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
-/// Rows as they are sent.
+/// Encoded rows, ready to send.
 #[derive(Debug, Clone)]
 pub struct Packed {
     /// Compressed if that is shorter.
@@ -47,7 +47,7 @@ pub struct Packed {
     pub uncompressed: u64,
 }
 
-/// Writes the series `rows` of a request, and the metadata rows named, for `group`.
+/// Encodes the given series and metadata rows of a request for `group`.
 pub fn pack(request: Request<'_>, group: GroupId, rows: &[u32], metadata: &[u32]) -> Result<Packed, IngestError> {
     let rows = encode(request, rows, metadata);
     let compressed = (rows.len() >= COMPRESS_FROM).then(|| compress(&rows)).flatten();
@@ -90,7 +90,7 @@ fn encode(request: Request<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
     out
 }
 
-/// Compressed bytes, if they are fewer. A compressor that fails costs bytes on the wire and nothing else.
+/// Returns the compressed bytes if they are smaller. Errors are ignored, because they only cost bandwidth.
 fn compress(rows: &[u8]) -> Option<Vec<u8>> {
     COMPRESSOR.with_borrow_mut(|slot| {
         let zstd = match slot {
@@ -103,12 +103,12 @@ fn compress(rows: &[u8]) -> Option<Vec<u8>> {
 
 const NOT_COMPRESSED_SO: Malformed = Malformed { what: "compressed rows", at: 0 };
 
-/// Room that the rows of a message take once they are uncompressed.
+/// Validates the uncompressed length that a message declares.
 pub fn uncompressed_len(uncompressed: u64) -> Result<usize, Malformed> {
     usize::try_from(uncompressed).ok().filter(|n| *n <= MOST_BYTES).ok_or(NOT_COMPRESSED_SO)
 }
 
-/// The rows of a message; there is room for what it says they are once uncompressed.
+/// Decompresses the rows of a message. The caller must have reserved the declared length.
 pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
     let (length, malformed) = (uncompressed_len(uncompressed)?, NOT_COMPRESSED_SO);
     if length == 0 {
@@ -126,7 +126,7 @@ pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
     (rows.len() == length).then(|| rows.into()).ok_or(malformed)
 }
 
-/// Rows whose head was read.
+/// Forwarded rows whose header has been parsed.
 pub struct Rows<'a> {
     label_bytes: usize,
     count: usize,
@@ -135,7 +135,7 @@ pub struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// Reads the head of uncompressed rows.
+    /// Parses the header of uncompressed rows.
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         if r.byte("rows version")? != VERSION {
@@ -149,23 +149,22 @@ impl<'a> Rows<'a> {
         Ok(Self { label_bytes, count, front, section })
     }
 
-    /// Whose they are.
     pub fn tenant(&self) -> &'a str {
         self.section.tenant
     }
 
-    /// How late they may be, milliseconds.
+    /// How late the samples may be, milliseconds.
     pub fn out_of_order_ms(&self) -> i64 {
         self.section.out_of_order_ms
     }
 
-    /// Bytes that a batch of them takes, beside what is as large as the rows themselves.
+    /// Memory needed for the decoded batch, excluding data that is no larger than its encoding.
     pub fn batch_bytes(&self) -> usize {
         let floats = self.section.float_count() * size_of::<SampleRow>();
         self.label_bytes + self.count * size_of::<SeriesRow>() + floats
     }
 
-    /// Reads all rows into `batch`, which is emptied first; there is room for [`Self::batch_bytes`].
+    /// Clears `batch` and decodes all rows into it. The caller must have reserved [`Self::batch_bytes`].
     pub fn decode(mut self, batch: &mut Batch) -> Result<(), Malformed> {
         batch.clear();
         self.read_labels(batch)?;
@@ -179,7 +178,7 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// Makes a series of each label set.
+    /// Adds a series to `batch` for each label set.
     fn read_labels(&mut self, batch: &mut Batch) -> Result<(), Malformed> {
         let wrong = Malformed { what: "labels of a row", at: 0 };
         let mut bytes = std::mem::take(&mut batch.labels).into_bytes();
@@ -219,7 +218,7 @@ fn valid(item: Item<HistogramRow>) -> Item<HistogramRow> {
     Ok((series, row))
 }
 
-/// Puts items, which come in the order of their series, into `table`, and their places into the series.
+/// Appends items to `table` and records their ranges in `series`. The items must be in series order.
 fn fill<T>(
     series: &mut [SeriesRow],
     place: fn(&mut SeriesRow) -> &mut Range<u32>,

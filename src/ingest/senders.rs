@@ -1,8 +1,8 @@
-//! Whether the clock of a node that is alone is wrong: no other node could say so, but those that send to it can.
+//! Detects a wrong clock in a single-node cluster by comparing it with the senders' timestamps.
 //!
-//! *Invariants:* one sender decides nothing, as its own clock may be the wrong one. Senders are told apart by their addresses.
+//! *Invariants:* a single sender is no evidence, because its own clock may be wrong. Senders are identified by address.
 //!
-//! *Not here:* clocks of several nodes (`node::clocks`), what follows from it (`pipeline`, `backfill`).
+//! *Not here:* comparing clocks between nodes (`node::clocks`), acting on the result (`pipeline`, `backfill`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,42 +12,41 @@ use parking_lot::Mutex;
 
 use crate::env::CLOCK_TOLERANCE_MS;
 
-/// For how long it counts what a sender sent.
+/// How long a sender's last request is taken into account.
 const FRESH: Duration = Duration::from_secs(300);
-/// Most senders that are remembered.
 const MOST: usize = 1000;
-/// Samples that are less ahead say nothing, and so do those that are less behind: senders gather them, and catch up.
+/// Smaller offsets, ahead or behind, are ignored: senders batch their samples and catch up after delays.
 const AHEAD_MS: i64 = 60_000;
 const BEHIND_MS: i64 = 600_000;
 
-/// How often it is said that a single sender is ahead.
+/// Minimum interval between warnings that a single sender is ahead.
 const SAID_EACH: Duration = Duration::from_secs(600);
 
-/// The newest samples of each sender.
+/// The newest sample of each sender, and the time of the last warning.
 #[derive(Debug, Default)]
 pub struct SenderClocks(Mutex<BTreeMap<IpAddr, Sent>>, Mutex<Option<Duration>>);
 
-/// What a sender sent last.
+/// The latest observation of one sender.
 #[derive(Debug, Clone, Copy)]
 struct Sent {
     at: Duration,
-    /// By how much its newest sample was ahead of this machine's clock, milliseconds.
+    /// How far the newest sample of its last request was ahead of the local clock, milliseconds.
     ahead_ms: i64,
-    /// The newest sample that it sent lately, milliseconds.
+    /// Its newest recent timestamp, milliseconds.
     newest: i64,
 }
 
-/// The clock of this machine is wrong if these are right.
+/// A clock offset on which all senders agree, which suggests that the local clock is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockDoubt {
     /// How many senders agree.
     pub senders: usize,
-    /// By how much they are ahead of this machine, milliseconds.
+    /// How far the senders are ahead of the local clock, milliseconds.
     pub ahead_ms: i64,
 }
 
 impl SenderClocks {
-    /// Notes the newest sample of a request, by how much it was ahead, and when it came by the monotonic clock.
+    /// Records a request's newest timestamp and its offset from the local clock. `now` is monotonic time.
     pub fn note(&self, sender: IpAddr, (newest, ahead_ms): (i64, i64), now: Duration) {
         let mut senders = self.0.lock();
         let is_fresh = |sent: &Sent| now.saturating_sub(sent.at) < FRESH;
@@ -61,23 +60,23 @@ impl SenderClocks {
         senders.insert(sender, Sent { at: now, ahead_ms, newest: newest.max(before) });
     }
 
-    /// Says that samples of a sender are refused for being ahead: nobody can tell whose clock is wrong.
+    /// Logs a rate-limited warning that a sender's samples are too new. Either clock may be the wrong one.
     pub fn report(&self, sender: IpAddr, ahead_ms: i64, now: Duration) {
         let mut last = self.1.lock();
         if last.is_none_or(|last| now.saturating_sub(last) >= SAID_EACH) {
             *last = Some(now);
             let ahead_s = ahead_ms / 1000;
-            tracing::warn!(%sender, ahead_s, "samples are refused as too new: is the clock of this machine or of the sender wrong?");
+            tracing::warn!(%sender, ahead_s, "samples rejected as too new: check the local and sender clocks");
         }
     }
 
-    /// The newest sample that any sender sent lately, milliseconds.
+    /// The newest timestamp recently received from any sender, milliseconds.
     pub fn newest(&self, now: Duration) -> Option<i64> {
         let senders = self.0.lock();
         senders.values().filter(|sent| now.saturating_sub(sent.at) < FRESH).map(|sent| sent.newest).max()
     }
 
-    /// Whether two senders or more, and all that were heard lately, are off by the same time.
+    /// Returns the skew if there are at least two recent senders and all are off by about the same amount.
     pub fn doubt(&self, now: Duration) -> Option<ClockDoubt> {
         let senders = self.0.lock();
         let fresh = senders.values().filter(|sent| now.saturating_sub(sent.at) < FRESH);
@@ -124,6 +123,6 @@ mod tests {
         assert!(clocks.doubt(NOW).is_some() && clocks.doubt(NOW * 2).is_none());
         assert_eq!([1, 2, 3].map(|n| clocks.newest(NOW * n)), [Some(2), Some(2), None]);
         clocks.note(IpAddr::from([10, 0, 0, 2]), (1, 0), NOW * 2);
-        assert_eq!(clocks.newest(NOW * 2), Some(2), "what it sent before counts, too");
+        assert_eq!(clocks.newest(NOW * 2), Some(2), "earlier requests count too");
     }
 }

@@ -1,11 +1,12 @@
-//! How many series each tenant has on this node: those in its heads, and those on their way there.
+//! Counts each tenant's series on this node: *held* in the heads, or *reserved* by appends in flight.
 //!
-//! *Invariants:* what is held is what the replicas of this node have applied, whoever led when it was proposed: applying
-//! adds, retiring and a replica that goes take away. A series on its way is counted once, however many requests bring it,
-//! and stops being on its way in the same moment in which it is held. So held and reserved together never exceed the limit
-//! that was passed with the last granted series, as long as this node leads.
+//! *Invariants:*
+//! - The held count covers the series that this node's replicas have applied, regardless of the leader that proposed
+//!   them. Retiring a series or removing a replica decreases it.
+//! - A reserved series counts once, however many requests contain it, and changes from reserved to held atomically.
+//! - While this node leads, held plus reserved therefore never exceeds the limit passed with the last granted series.
 //!
-//! *Not here:* which series are new (the shard's head knows), what the limit is (`config`).
+//! *Not here:* identifying new series (the shard's head), the value of the limit (`config`).
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -16,11 +17,11 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use super::rooms::Grant;
 use crate::model::TenantId;
 
-/// The series of one tenant.
+/// The series counts of one tenant.
 #[derive(Debug, Default)]
 pub struct SeriesBudget {
     counts: Mutex<Counts>,
-    /// Held while room is asked for: whoever asks next sees what was reserved.
+    /// Held during a quota request, so that the next request sees its reservations.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -28,20 +29,20 @@ pub struct SeriesBudget {
 struct Counts {
     /// Series in the heads of this node's replicas.
     held: u64,
-    /// Hashes of series that were granted and are not applied yet, each with how many requests bring it. Of two series
-    /// with one hash, which is rarer than a broken disk, only one is counted until they are applied.
+    /// Series that are granted but not applied yet: hash → number of requests that contain it. On a hash collision,
+    /// which is rarer than a disk failure, two series count as one until they are applied.
     reserved: HashMap<u64, u32>,
-    /// Number of the last grant of the tenant's home that is among the reserved.
+    /// Number of the coordinator's last grant that these counts include.
     accounted: u64,
-    /// How often reserved series were applied.
+    /// Incremented whenever reserved series are applied.
     settled: u64,
 }
 
-/// How often series are counted anew because some were applied meanwhile.
+/// Maximum attempts to get a consistent count while series are being applied.
 const COUNTS: usize = 16;
 
 impl SeriesBudget {
-    /// Series counted now, reserved ones included.
+    /// Number of held and reserved series.
     pub fn active(&self) -> u64 {
         let counts = self.counts.lock();
         counts.held + counts.reserved.len() as u64
@@ -52,25 +53,25 @@ impl SeriesBudget {
         self.counts.lock().held > 0
     }
 
-    /// Begins to take room for new series up to `limit` of the tenant; 0 is no limit. Nobody else takes room meanwhile.
+    /// Locks the budget to reserve new series up to the tenant's `limit`; 0 means unlimited.
     pub fn reserve(self: &Arc<Self>, limit: u64) -> Reserving<'_> {
         let limit = if limit == 0 { u64::MAX } else { limit };
         Reserving { budget: self, counts: self.counts.lock(), limit, hashes: Vec::new() }
     }
 
-    /// Waits until nobody else asks for room.
+    /// Waits until no other quota request of the tenant is in flight.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.turn.lock().await
     }
 
-    /// How many of some hashes are not on their way yet, each counted once.
+    /// Number of distinct `hashes` that are not reserved yet.
     pub fn unreserved(&self, hashes: impl Iterator<Item = u64>) -> u64 {
         let counts = self.counts.lock();
         hashes.filter(|hash| !counts.reserved.contains_key(hash)).collect::<HashSet<u64>>().len() as u64
     }
 
-    /// Series on their way and those that `in_heads` counts, and the number of the last grant that is among them. If series are
-    /// applied all the time, some count twice; none is left out.
+    /// Returns the reserved series plus `in_heads()`, and the number of the last grant included. If series are applied
+    /// continuously, some may count twice, but none is missed.
     pub fn count(&self, in_heads: impl Fn() -> u64) -> (u64, u64) {
         let on_their_way = || {
             let counts = self.counts.lock();
@@ -88,7 +89,7 @@ impl SeriesBudget {
         (reserved + in_heads(), accounted)
     }
 
-    /// Begins to take the room that the tenant's home granted. Other requests wait meanwhile.
+    /// Locks the budget to reserve the series that the quota coordinator granted.
     pub fn reserve_granted(self: &Arc<Self>, grant: Grant) -> Reserving<'_> {
         let mut counts = self.counts.lock();
         counts.accounted = counts.accounted.max(grant.number);
@@ -96,7 +97,7 @@ impl SeriesBudget {
         Reserving { budget: self, counts, limit, hashes: Vec::new() }
     }
 
-    /// Counts what a replica applied: `created` series were new to it, and those with these hashes are there now.
+    /// Records that a replica created `created` series, and releases the reservations of `hashes`, which now exist.
     pub fn applied(&self, created: u64, hashes: impl Iterator<Item = u64>) {
         let mut counts = self.counts.lock();
         counts.held += created;
@@ -110,12 +111,12 @@ impl SeriesBudget {
         }
     }
 
-    /// Counts the series of a replica that came with a snapshot.
+    /// Adds series restored from a snapshot.
     pub fn add(&self, n: u64) {
         self.counts.lock().held += n;
     }
 
-    /// Forgets series that a replica no longer holds.
+    /// Subtracts series that a replica no longer holds.
     pub fn retired(&self, n: u64) {
         let mut counts = self.counts.lock();
         let held = counts.held;
@@ -126,7 +127,7 @@ impl SeriesBudget {
     }
 }
 
-/// Takes room, one series after another; nobody else does until it is done.
+/// Reserves series one at a time while holding the budget's lock.
 pub struct Reserving<'a> {
     budget: &'a Arc<SeriesBudget>,
     counts: MutexGuard<'a, Counts>,
@@ -135,7 +136,7 @@ pub struct Reserving<'a> {
 }
 
 impl Reserving<'_> {
-    /// Takes room for the series with this hash, if there is some.
+    /// Reserves the series with this hash. Returns `false` if that would exceed the limit.
     pub fn take(&mut self, hash: u64) -> bool {
         let Counts { held, reserved, .. } = &mut *self.counts;
         let active = *held + reserved.len() as u64;
@@ -150,22 +151,22 @@ impl Reserving<'_> {
         true
     }
 
-    /// What was taken.
+    /// Unlocks the budget and returns the reservation.
     pub fn done(self) -> Reservation {
         Reservation { budget: Arc::clone(self.budget), hashes: self.hashes }
     }
 }
 
-/// Room for new series; given back when dropped, unless they are [applied](Self::applied).
+/// Reserved series, released on drop unless they were [applied](Self::applied).
 #[derive(Debug)]
-#[must_use = "a dropped reservation gives its room back"]
+#[must_use = "a dropped reservation releases its series"]
 pub struct Reservation {
     budget: Arc<SeriesBudget>,
     hashes: Vec<u64>,
 }
 
 impl Reservation {
-    /// Says that the series are applied on this node, and thereby counted as held.
+    /// Marks the series as applied on this node, which has already counted them as held.
     pub fn applied(mut self) {
         self.hashes.clear();
     }
@@ -178,7 +179,7 @@ impl Drop for Reservation {
         }
         let mut counts = self.budget.counts.lock();
         for hash in &self.hashes {
-            // Gone already if another request brought the series too and was applied.
+            // The entry is missing if another request with the same series was applied.
             if let Entry::Occupied(mut requests) = counts.reserved.entry(*hash) {
                 *requests.get_mut() -= 1;
                 if *requests.get() == 0 {
@@ -195,17 +196,17 @@ pub struct SeriesBudgets {
     tenants: Arc<RwLock<HashMap<TenantId, Arc<SeriesBudget>>>>,
 }
 
-/// From how many tenants on those are forgotten that nobody uses, whenever the table has to grow.
+/// From this many tenants on, unused budgets are evicted whenever the map would have to grow.
 const FORGETS_FROM: usize = 1000;
 
 impl SeriesBudgets {
-    /// The budget of `tenant`; ask once per request.
+    /// The budget of `tenant`. Call it once per request.
     pub fn of(&self, tenant: &TenantId) -> Arc<SeriesBudget> {
         if let Some(budget) = self.tenants.read().get(tenant) {
             return Arc::clone(budget);
         }
         let mut tenants = self.tenants.write();
-        // Requests may name any tenant, and have nothing stored for it.
+        // Requests can name arbitrary tenants without storing anything.
         if tenants.len() >= FORGETS_FROM && tenants.len() == tenants.capacity() {
             tenants.retain(|_, budget| Arc::strong_count(budget) > 1 || budget.active() > 0);
         }
@@ -219,7 +220,7 @@ mod tests {
 
     use super::*;
 
-    /// Room for the series of `hashes`, and how many got it.
+    /// Reserves `hashes` and returns how many were granted.
     fn reserve(budget: &Arc<SeriesBudget>, hashes: impl IntoIterator<Item = u64>, limit: u64) -> (Reservation, usize) {
         let mut reserving = budget.reserve(limit);
         let granted = hashes.into_iter().filter(|hash| reserving.take(*hash)).count();
@@ -249,7 +250,7 @@ mod tests {
         let (second, granted) = reserve(&budget, [2, 3, 1], 2);
         assert_eq!((granted, budget.active()), (2, 2), "the third would be one too many");
         drop(first);
-        assert_eq!(budget.active(), 2, "the second still brings both");
+        assert_eq!(budget.active(), 2, "the second still reserves both");
         budget.applied(2, [2, 1].into_iter());
         assert_eq!(budget.active(), 2, "held and no longer reserved");
         drop(second);
@@ -308,7 +309,7 @@ mod tests {
                 });
             }
         });
-        assert_eq!(budget.active(), 500, "each of 4,000 tries made one series as long as there was room");
+        assert_eq!(budget.active(), 500, "each of 4,000 attempts created one series, up to the limit");
     }
 
     #[test]

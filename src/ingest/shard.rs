@@ -1,8 +1,14 @@
-//! One shard's replicated state: committed entries become samples in the head, closed windows, flushed windows.
+//! A shard's replicated state machine: applies committed entries to the head and the ledger.
 //!
-//! *Invariants:* `apply` reads no clock and no configuration. Windows get their flush sequence when they are closed, in
-//! the order of the log; `Flushed(n)` says the table holds everything closed up to `n`. A reader that takes the lock
-//! once sees heads and flush floor of the same moment.
+//! *Terms:* the *ledger* records which windows are closed or flushed, and whether the shard is sealed.
+//!
+//! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
+//!
+//! *Invariants:*
+//! - `apply` reads no clock and no configuration.
+//! - Windows get their flush sequence when they are closed, in log order. `Flushed(n)` means that the table holds
+//!   everything closed up to `n`.
+//! - Head and ledger are consistent with each other while a reader holds the lock.
 //!
 //! *Not here:* proposing (`ingest::ingester`), writing blocks (`ingest::flush`), consensus (`raft`).
 
@@ -35,14 +41,13 @@ pub struct ClosedWindow {
     pub sequence: u64,
     /// Start of the window, milliseconds.
     pub start: i64,
-    /// Which of the window's generations this is.
     pub generation: u32,
 }
 
-/// What has been closed and flushed.
+/// Tracks a shard's closed and flushed windows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ledger {
-    /// Last sequence given.
+    /// The last flush sequence assigned.
     pub last_sequence: u64,
     /// Everything up to this sequence is in the table and no longer in the head.
     pub flushed: u64,
@@ -50,15 +55,13 @@ pub struct Ledger {
     pub closed: Vec<ClosedWindow>,
     /// Newest catalog version that holds a flush of this shard, by tenant.
     pub tables: BTreeMap<String, u64>,
-    /// Whether the shard takes no samples anymore, because its epoch has ended.
+    /// Whether the shard has stopped accepting samples because its epoch has ended.
     pub sealed: bool,
 }
 
 /// A shard's state at one moment.
 pub struct ShardState {
-    /// Recent samples.
     pub head: Head,
-    /// Windows on their way to the table.
     pub ledger: Ledger,
 }
 
@@ -68,7 +71,7 @@ pub type SharedShard = Arc<RwLock<ShardState>>;
 /// Applies a shard's entries.
 pub struct ShardMachine {
     state: SharedShard,
-    /// The node's count of series. What this replica holds is in it from the moment it is applied until the replica goes.
+    /// The node's series counts. They include this replica's series from apply until the replica is dropped.
     budgets: SeriesBudgets,
 }
 
@@ -89,8 +92,8 @@ impl Drop for ShardMachine {
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
         let applied = Command::decode(entry).and_then(|command| self.state.write().run(&command, &self.budgets));
-        // A malformed entry passed a CRC and a leader of this very code: the log is not ours. Going on would let
-        // replicas drift apart silently.
+        // The entry passed its CRC and was written by this code, so a malformed one means the log is foreign.
+        // Continuing would let replicas diverge silently.
         applied.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
     }
 
@@ -117,7 +120,7 @@ impl StateMachine for ShardMachine {
         let before = state.counted_series();
         state.head = head;
         state.ledger = ledger;
-        // Added first: a limit may be missed for a moment, but never exceeded.
+        // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
         state.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).add(*n));
         before.iter().for_each(|(tenant, n)| self.budgets.of(tenant).retired(*n));
         Ok(())
@@ -125,14 +128,13 @@ impl StateMachine for ShardMachine {
 }
 
 impl ShardState {
-    /// An empty shard.
     pub fn new(head: Head) -> Self {
         Self { head, ledger: Ledger::default() }
     }
 
     fn run(&mut self, command: &Command<'_>, budgets: &SeriesBudgets) -> Result<Bytes, Malformed> {
         match command {
-            // An answer without a word for any section: see `reply`.
+            // An empty reply signals a sealed shard: see `reply`.
             Command::Append(_) if self.ledger.sealed => Ok(Bytes::new()),
             Command::Append(sections) => {
                 let replies = sections.iter().map(|s| self.append(s, budgets)).collect::<Result<Vec<_>, _>>()?;
@@ -158,7 +160,7 @@ impl ShardState {
         self.append_of(section, budgets, SeriesId)
     }
 
-    /// Appends a section; `known` says which series an id of it names.
+    /// Appends a section. `map_id` translates its series ids to ids in the head.
     fn append_of(
         &mut self,
         section: &Section<'_>,
@@ -173,14 +175,14 @@ impl ShardState {
         }
         let id = |series: SeriesRef| match series {
             SeriesRef::Known(id) => known(id),
-            // An index past the list reads as an id nobody has.
+            // An out-of-range index is treated as an unknown series.
             SeriesRef::New(index) => made.get(index as usize).copied().unwrap_or(NOBODY),
         };
         let refused = self.take_samples(section, id)?;
         let mut dropped_exemplars = 0;
         for exemplar in section.exemplars() {
             let (series, e) = exemplar?;
-            // A series that is not there is proposed again with its exemplars.
+            // `UnknownSeries` is not counted as dropped: the series is proposed again with its exemplars.
             dropped_exemplars += u64::from(self.head.append_exemplar(id(series), &e) == Verdict::TooOld);
         }
         for metadata in section.metadata() {
@@ -189,7 +191,7 @@ impl ShardState {
         Ok(SectionReply { created, refused, dropped_exemplars })
     }
 
-    /// Takes the floats, then the histograms of a section; the rows that were refused, ascending.
+    /// Appends the floats, then the histograms of a section. Returns the rejected rows in ascending order.
     fn take_samples(
         &mut self,
         section: &Section<'_>,
@@ -225,7 +227,7 @@ impl ShardState {
         Ok(refused)
     }
 
-    /// Ids of the section's new series, and how many of them the shard did not have.
+    /// Returns the ids of the section's declared series, and how many of them had to be created.
     fn new_series(&mut self, tenant: &TenantId, section: &Section<'_>) -> Result<(Vec<SeriesId>, u64), Malformed> {
         let before = self.series_of(tenant);
         let made = section
@@ -269,12 +271,12 @@ impl ShardState {
         }
     }
 
-    /// Whether everything the shard ever took is in the table, and it takes no more.
+    /// Whether the shard is sealed and all its samples are flushed.
     pub fn is_over(&self) -> bool {
         self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty()
     }
 
-    /// Series by tenant that count towards limits. Those of a sealed shard go on in the next epoch, and are counted there.
+    /// Series that count towards limits, by tenant. A sealed shard has none: its series are counted in the next epoch.
     fn counted_series(&self) -> BTreeMap<TenantId, u64> {
         let tenants = self.head.tenants().filter(|_| !self.ledger.sealed);
         tenants.map(|(_, tenant)| (tenant.clone(), self.series_of(tenant))).collect()
@@ -318,7 +320,7 @@ impl Ledger {
         let n = r.count("tables")?;
         let table = |r: &mut Reader<'_>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
         let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
-        // In the first version no epoch ended.
+        // Version 1 has no sealed flag.
         let sealed = version > 1 && r.byte("sealed")? != 0;
         Ok(Self { last_sequence, flushed, closed, tables, sealed })
     }

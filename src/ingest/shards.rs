@@ -1,8 +1,8 @@
 //! The shards with a replica on this node.
 //!
-//! *Invariants:* a list that was handed out never changes; replicas come and go in new lists, ordered by group.
+//! *Invariants:* the list is sorted by group and copied on write, so a returned list never changes.
 //!
-//! *Not here:* which shards belong on this node (`meta::placement`), starting and ending them (`node`).
+//! *Not here:* which shards belong on this node (`meta::placement`), starting and stopping them (`node`).
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::raft::GroupId;
 pub struct Shards(Arc<ArcSwap<Vec<Arc<Shard>>>>);
 
 impl Shards {
-    /// All of them now.
+    /// The current list of shards.
     pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
         self.0.load_full()
     }

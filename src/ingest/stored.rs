@@ -1,6 +1,6 @@
-//! Stored samples of a tenant for the ingest path: read like a query, from all heads and the tenant's table.
+//! Gives the write path access to a tenant's stored samples. Like a query, it covers all heads and the tenant's table.
 //!
-//! *Not here:* reading (`query::stored`), what follows from it (`ingest::backfill`, `ingest::flushed`).
+//! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::flushed`).
 
 use std::collections::HashMap;
 
@@ -9,15 +9,15 @@ use futures::future::BoxFuture;
 use crate::error::Error;
 use crate::model::{Batch, Columns, HistogramRow, SampleRow, TenantId};
 
-/// Reads what is stored of tenants. Everything acknowledged before a question counts.
+/// Reads tenants' stored samples. A read sees every write acknowledged before it.
 pub trait StoredSamples: Send + Sync {
     /// Timestamp of the newest sample of a tenant, milliseconds; `None` if it has none.
     fn newest(&self, tenant: TenantId) -> BoxFuture<'static, Result<Option<i64>, Error>>;
 
-    /// Up to when the tenant's table holds samples, as far as this node knows without reading it, milliseconds.
+    /// The horizon of the tenant's table according to this node's local state, milliseconds.
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64>;
 
-    /// What is stored at the times of some samples.
+    /// Reads the stored values at the timestamps of `samples`.
     fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<Stored, Error>>;
 }
 
@@ -25,7 +25,7 @@ pub trait StoredSamples: Send + Sync {
 #[derive(Debug, Default)]
 pub struct Stored(pub HashMap<u64, Columns>);
 
-/// What is stored at the time of a sample.
+/// How a sample compares with the stored value at its timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Held {
     Nothing,
@@ -63,17 +63,17 @@ impl Stored {
         )
     }
 
-    /// Those of some samples that are not stored with the values they have here.
+    /// The samples that are not stored with the same value.
     pub fn missing(&self, samples: &Batch) -> Batch {
         self.part(samples, |held| held != Held::SameValue, false)
     }
 
-    /// Those at whose times other values are stored.
+    /// The samples whose timestamp is stored with a different value.
     pub fn contradicting(&self, samples: &Batch) -> Batch {
         self.part(samples, |held| held == Held::OtherValue, false)
     }
 
-    /// Those at whose times nothing is stored, with all exemplars.
+    /// The samples whose timestamp is not stored, plus all exemplars.
     pub fn new_in(&self, samples: &Batch) -> Batch {
         self.part(samples, |held| held == Held::Nothing, true)
     }

@@ -1,7 +1,7 @@
-//! The batch under construction: where both protocol versions put what they read, and where limits are kept.
+//! Builds the batch for both protocol versions and enforces the decoding limits.
 //!
-//! *Invariants:* rows of a refused series are taken back before the next one begins. Every `push` is preceded by a check
-//! against the request's limits, so memory stays in proportion to them and not to what the bytes claim.
+//! *Invariants:* the rows of a rejected series are removed before the next series begins. The limits are checked before
+//! every `push`, so they bound memory use regardless of the lengths the input declares.
 //!
 //! *Not here:* wire formats (`v1`, `v2`).
 
@@ -15,22 +15,21 @@ use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::labels::series_hash_seeded;
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
-/// Most characters of all names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
+/// Maximum total characters in the label names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
 const EXEMPLAR_CHARS: usize = 128;
 
-/// Bytes after which the help text and the unit of a metric are cut off.
+/// Help texts and units are truncated to this many bytes.
 const METADATA_TEXT: usize = 1024;
 
-/// Where the rows of a series begin.
+/// The batch offsets at which the rows of the current series begin.
 pub(super) struct Marks {
     samples: usize,
     histograms: usize,
     exemplars: usize,
-    /// Histograms and exemplars of this series refused on their own.
+    /// Histograms of this series that were rejected individually.
     refused: u64,
 }
 
-/// A batch under construction.
 pub(super) struct Assembly<'a> {
     pub(super) batch: &'a mut Batch,
     pub(super) rejected: &'a mut Rejections,
@@ -43,12 +42,11 @@ pub(super) struct Assembly<'a> {
     pub(super) seed: u64,
     /// Series begun so far.
     pub(super) series: usize,
-    /// Bytes of text that may still be made of the request (symbols can be referred to again and again).
+    /// Remaining budget for label and metadata bytes. A request can reference a symbol any number of times.
     pub(super) text_left: usize,
 }
 
 impl Assembly<'_> {
-    /// Begins a series.
     #[inline]
     pub(super) fn begin(&mut self, r: &Reader<'_>) -> Wire<Marks> {
         within(r, "series", self.series, self.limits.series)?;
@@ -62,7 +60,6 @@ impl Assembly<'_> {
         })
     }
 
-    /// Adds a float.
     #[inline]
     pub(super) fn sample(&mut self, r: &Reader<'_>, row: SampleRow) -> Wire<()> {
         within(r, "samples", self.batch.samples.len(), self.limits.samples)?;
@@ -70,7 +67,7 @@ impl Assembly<'_> {
         Ok(())
     }
 
-    /// Reads a native histogram and adds it, unless it contradicts itself.
+    /// Reads a native histogram and adds it if it is valid.
     pub(super) fn histogram(&mut self, message: Reader<'_>, with_start: bool, marks: &mut Marks) -> Wire<()> {
         within(&message, "histograms", self.batch.histograms.len(), self.limits.histograms)?;
         self.histogram.read(message, with_start, &mut self.buckets).map_err(|e| e.inside("Histogram"))?;
@@ -87,11 +84,11 @@ impl Assembly<'_> {
         Ok(())
     }
 
-    /// Adds an exemplar of the labels last written to `exemplar_labels`, unless they are not well formed.
+    /// Adds an exemplar with the labels last written to `exemplar_labels`, if they are valid.
     pub(super) fn exemplar(&mut self, r: &Reader<'_>, t: i64, v: f64) -> Wire<()> {
         within(r, "exemplars", self.batch.exemplars.len(), self.limits.exemplars)?;
         let labels = self.exemplar_labels.finish().ok().and_then(|canonical| {
-            // Four bytes of UTF-8 at most, and two lengths per label.
+            // At most four bytes of UTF-8 per character, and two length bytes per label.
             let small = canonical.len() <= 6 * EXEMPLAR_CHARS;
             small.then(|| Labels::from_canonical(canonical)).flatten()
         });
@@ -107,7 +104,7 @@ impl Assembly<'_> {
         Ok(())
     }
 
-    /// Ends a series; `created` is the start timestamp of those of its samples that have none of their own.
+    /// Ends a series. `created` is the default start timestamp for its samples.
     #[inline]
     pub(super) fn end(&mut self, r: &Reader<'_>, marks: &Marks, created: i64) -> Wire<()> {
         let samples = self.batch.samples.len() - marks.samples + self.batch.histograms.len() - marks.histograms;
@@ -157,7 +154,6 @@ impl Assembly<'_> {
         }
     }
 
-    /// Adds what a source says about a metric.
     pub(super) fn metadata(
         &mut self,
         r: &Reader<'_>,
@@ -171,7 +167,7 @@ impl Assembly<'_> {
         }
         within(r, "metadata entries", self.batch.metadata.len(), self.limits.metadata)?;
         spend(&mut self.text_left, self.limits, r, metric.len() + help.len() + unit.len())?;
-        // Heads keep them for as long as there is a sender.
+        // Truncate, because metadata is long-lived in the heads.
         let cut = |text: &str| text[..text.floor_char_boundary(METADATA_TEXT)].into();
         let (metric, help, unit) = (metric.into(), cut(help), cut(unit));
         self.batch.metadata.push(MetadataRow { metric, kind, help, unit });

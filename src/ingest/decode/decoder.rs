@@ -14,35 +14,31 @@ use crate::ingest::outcome::Rejections;
 use crate::model::labels::tenant_seed;
 use crate::model::{Batch, TenantId};
 
-/// Most that one request may hold. These guard memory against messages of nothing but empty parts; what a tenant may send is
-/// `admit`'s. All follow from the size of the body, and lie above what real parts of their kind can be in it: a sender whose body
-/// is not too large never meets them.
+/// Limits on the contents of one request. They protect memory against messages made of empty elements; tenant limits
+/// are in `admit`. The counts derive from the body size and exceed what real data can reach in a body of that size.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodeLimits {
     /// Bytes after decompression (default 32 MiB, as in Prometheus).
     pub body_bytes: usize,
-    /// Series: one with a name and a sample takes 35 bytes.
+    /// A series with a name and a sample takes 35 bytes.
     pub series: usize,
     /// Labels of one series, or of one exemplar (1,024).
     pub labels_per_series: usize,
     /// Bytes of all label sets and metadata together, symbols resolved.
     pub text_bytes: usize,
-    /// Float samples: 18 bytes each.
+    /// A float sample takes 18 bytes.
     pub samples: usize,
-    /// Native histograms.
     pub histograms: usize,
     /// Buckets, spans and bounds of all native histograms.
     pub histogram_buckets: usize,
-    /// Exemplars.
     pub exemplars: usize,
-    /// Metadata entries.
     pub metadata: usize,
     /// Symbols of a 2.0 request.
     pub symbols: usize,
 }
 
 impl DecodeLimits {
-    /// The limits where a body may have so many bytes after decompression.
+    /// Derives the limits from the maximum decompressed body size.
     pub fn of_body(body_bytes: usize) -> Self {
         Self {
             body_bytes,
@@ -68,9 +64,9 @@ impl Default for DecodeLimits {
 /// Decodes requests, one at a time.
 #[derive(Default)]
 pub struct Decoder {
-    /// The last request.
+    /// The contents of the last request.
     pub batch: Batch,
-    /// What of it was left out.
+    /// Rows of the last request that were rejected.
     pub rejected: Rejections,
     buffer: Vec<u8>,
     labels: LabelWriter,
@@ -133,13 +129,13 @@ impl Decoder {
         b.labels.len() + size_of_val(&*b.series) + size_of_val(&*b.samples) + size_of_val(&*b.histograms)
     }
 
-    /// Forgets the request, keeping the memory.
+    /// Clears the request but keeps the allocations.
     pub fn clear(&mut self) {
         self.batch.clear();
         self.rejected.clear();
     }
 
-    /// Roughly the heap bytes held.
+    /// Approximate heap usage in bytes.
     pub fn heap_bytes(&self) -> usize {
         let b = &self.batch;
         self.buffer.capacity()

@@ -1,6 +1,6 @@
-//! Why a whole write request could not be read.
+//! Errors that make an entire write request unreadable.
 //!
-//! *Invariants:* every variant names what and where; none is worth a retry.
+//! *Invariants:* every variant describes the problem and its location. None is retryable.
 //!
 //! *Not here:* single bad series (`ingest::outcome`).
 
@@ -12,31 +12,23 @@ use crate::error::{HasKind, Kind};
 /// Why a request could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The body declares more than is accepted.
+    /// The declared decompressed size exceeds the limit.
     #[error("decompress write request: it declares {declared} bytes, the limit is {limit} (write.max_body_bytes)")]
-    TooLarge {
-        /// Bytes it declares.
-        declared: usize,
-        /// Bytes accepted.
-        limit: usize,
-    },
-    /// The body declares more than its bytes can be.
-    #[error("decompress write request: {body} bytes of snappy cannot be the {declared} bytes they declare")]
+    TooLarge { declared: usize, limit: usize },
+    /// The declared decompressed size is impossible for a body of this length.
+    #[error("decompress write request: {body} bytes of snappy cannot expand to the declared {declared} bytes")]
     Inflated {
-        /// Bytes it declares.
         declared: usize,
-        /// Bytes it has.
+        /// Compressed size in bytes.
         body: usize,
     },
-    /// Not a snappy block.
     #[error("decompress write request: not a snappy block: {0}")]
     Snappy(#[source] snap::Error),
-    /// Not the protobuf message it should be, or too much of it.
+    /// The protobuf message is invalid or exceeds a decoding limit.
     #[error("decode write request: {}{error}", Series(*.series))]
     Malformed {
-        /// Index of the series it was found in.
+        /// Index of the series that contains the error.
         series: Option<usize>,
-        /// What and where.
         error: WireError,
     },
 }

@@ -1,28 +1,28 @@
-//! Decodes native histograms: the message is the same in remote write 1.0 and 2.0, but for the start timestamp.
+//! Decodes native histograms. The message is the same in remote write 1.0 and 2.0, except for the start timestamp.
 //!
-//! *Invariants:* a histogram that comes out has passed [`Histogram::validate`] and its integer counts are below 2⁵³, so
-//! that they are exact as `f64`. One of a finer schema than is stored comes out in the finest of those. Its lists have exactly the memory they need.
+//! *Invariants:* a returned histogram has passed [`Histogram::validate`], and its integer counts are at most 2⁵³, so
+//! they are exact as `f64`. Finer schemas are reduced to the finest stored schema. Its vectors have no spare capacity.
 //!
-//! *Not here:* what is done with a histogram that is well-formed protobuf but contradicts itself (the caller counts it).
+//! *Not here:* handling a histogram that is valid protobuf but inconsistent (the caller counts it).
 
 use super::wire::{FIXED64, Fault, LEN, Reader, VARINT, Wire, tag};
 use crate::model::{Histogram, ResetHint, Span};
 use crate::promql::histogram::side::{self, coarser, steps};
 
-/// The largest integer below which every integer is a double.
+/// All integers up to this value are exact as `f64`.
 const EXACT: u64 = 1 << 53;
 
 /// The finest schema that is stored.
 const FINEST: i32 = 8;
-/// The finest schema that senders may use: each step has half as many buckets.
+/// The finest schema that senders may use. Each step down halves the number of buckets.
 const FINEST_RESERVED: i32 = 52;
 
-/// One message, read but not judged; its lists are reused for the next.
+/// Holds one parsed but unvalidated message. Its vectors are reused for the next.
 #[derive(Default)]
 pub(super) struct HistogramReader {
     count: u64,
     count_float: f64,
-    /// Which of the two counts was set last decides the kind of the histogram.
+    /// Decided by the count field that appeared last.
     is_float: bool,
     zero_count: u64,
     zero_count_float: f64,
@@ -71,11 +71,9 @@ impl Side {
     }
 }
 
-/// What a request may still hold of buckets, spans and bounds.
+/// Limits the total number of buckets, spans and custom bounds in a request.
 pub(super) struct BucketBudget {
-    /// How many it may hold in all.
     pub(super) limit: usize,
-    /// How many are left.
     pub(super) left: usize,
 }
 
@@ -132,7 +130,7 @@ impl HistogramReader {
         }
     }
 
-    /// The histogram that was read; the error says how it contradicts itself.
+    /// Validates and returns the parsed histogram. The error describes the inconsistency.
     pub(super) fn build(&self) -> Result<Histogram, String> {
         let exact = |what: &str, n: u64| match n {
             0..=EXACT => Ok(n as f64),

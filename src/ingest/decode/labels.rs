@@ -1,30 +1,31 @@
 //! Writes one label set at a time in canonical form, from parts of the request.
 //!
-//! *Invariants:* what [`LabelWriter::finish`] returns is canonical (`model::labels`): names strictly ascending, nothing
+//! *Invariants:* [`LabelWriter::finish`] returns canonical form (`model::labels`): names strictly ascending, nothing
 //! empty, valid UTF-8. Memory is reused; nothing is allocated per label.
 //!
 //! *Not here:* wire format, limits of a tenant (`ingest::admit`).
 //!
-//! Labels come sorted from every sane sender, so they are written as they come and the order is checked on the way by the
-//! first eight bytes of each name. UTF-8 is checked once per set and not per label: a length is an ASCII byte, so a
-//! character cut at the border of a part does not become whole by what follows.
+//! Well-behaved senders sort their labels, so labels are written as they arrive and their order is checked using the
+//! first eight bytes of each name. UTF-8 is validated once per set, not per label. This is safe because length prefixes
+//! are ASCII, so the next name or value cannot complete a truncated character.
 
 use std::ops::Range;
 
 use crate::ingest::outcome::Reason;
 use crate::model::labels::long_length;
 
-/// Most bytes of a label set. Labels may refer to one symbol a thousand times, so a short request could make one of any length.
+/// Maximum size of a label set. Labels may reference one symbol a thousand times, so a small request could otherwise
+/// produce a huge set.
 const SET_BYTES: usize = 2 << 20;
-/// Lengths from here on take the long form.
+/// Lengths from this value up use the long encoding.
 const LONG: usize = 127;
-/// Short parts are copied as half or all of this many bytes: a move of constant size costs a tenth of a `memcpy`.
+/// Short strings are copied as half a block or a full block: a fixed-size move costs a tenth of a `memcpy`.
 const BLOCK: usize = 64;
 
 /// A label set being written.
 #[derive(Default)]
 pub(super) struct LabelWriter {
-    /// The set in the order of arrival; of it `len` bytes count, the rest is room for whole blocks.
+    /// Labels in arrival order. The first `len` bytes are valid; the rest is padding for block copies.
     out: Vec<u8>,
     len: usize,
     count: usize,
@@ -32,7 +33,7 @@ pub(super) struct LabelWriter {
     last_prefix: u64,
     last_name: Range<usize>,
     problem: Option<Reason>,
-    /// For sets that come out of order: places of names and of the ends of values in `out`, and the sorted set.
+    /// Scratch space for sorting: the ranges of names and values in `out`. The sorted set goes into `ordered`.
     places: Vec<(Range<usize>, Range<usize>)>,
     ordered: Vec<u8>,
 }
@@ -48,13 +49,13 @@ impl LabelWriter {
         self.problem = None;
     }
 
-    /// Marks the whole set as unusable (the first reason stays).
+    /// Marks the set as invalid. The first reason wins.
     #[cold]
     pub(super) fn refuse(&mut self, reason: Reason) {
         self.problem.get_or_insert(reason);
     }
 
-    /// Adds a label whose name and value lie at these places of `data`. At most `limit` are taken.
+    /// Adds a label whose name and value are at these ranges of `data`. More than `limit` labels invalidate the set.
     #[inline]
     pub(super) fn push(&mut self, data: &[u8], name: (usize, usize), value: (usize, usize), limit: usize) {
         let (name_len, value_len) = (name.1 - name.0, value.1 - value.0);
@@ -78,9 +79,9 @@ impl LabelWriter {
         self.push_part(data, value.0, value_len);
     }
 
-    /// Adds labels as long as they come as every sender writes them, in remote write 1.0: field 1 of the series, in it name
-    /// and value in this order, each of 1 to 126 bytes. Such a label holds its canonical form already, but for three
-    /// bytes. Returns where in `data` it stopped; what follows there is for the general way.
+    /// Fast path for remote write 1.0. Adds labels while they have the usual encoding: field 1 of the series,
+    /// containing name then value, each of 1 to 126 bytes. This is the canonical form plus framing bytes. Returns the
+    /// offset in `data` at which the general parser must continue.
     #[inline]
     pub(super) fn push_plain(&mut self, data: &[u8], mut pos: usize, end: usize, limit: usize) -> usize {
         const WINDOW: usize = 2 * (2 + LONG) + 2 + BLOCK + BLOCK;
@@ -136,7 +137,7 @@ impl LabelWriter {
         self.last_name = name;
     }
 
-    /// The set in canonical form, or why there is none.
+    /// Returns the set in canonical form, or the reason it is invalid.
     #[inline]
     pub(super) fn finish(&mut self) -> Result<&str, Reason> {
         if let Some(reason) = self.problem {
@@ -174,14 +175,14 @@ impl LabelWriter {
         Ok(())
     }
 
-    /// Roughly the heap bytes held.
+    /// Approximate heap usage in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
         self.out.capacity()
             + self.ordered.capacity()
             + self.places.capacity() * size_of::<(Range<usize>, Range<usize>)>()
     }
 
-    /// What was written so far, for error texts: readable, cut, not necessarily valid.
+    /// Formats the labels written so far for an error message. They may be truncated or invalid.
     pub(super) fn describe(&self) -> String {
         let out = &self.out[..self.len];
         let mut text = String::from("{");
@@ -199,7 +200,7 @@ impl LabelWriter {
     }
 }
 
-/// Copies `len` bytes; up to [`BLOCK`] of them as moves of constant size, where both sides have that much room.
+/// Copies `len` bytes. Uses fixed-size moves for up to [`BLOCK`] bytes if both slices are long enough.
 #[inline(always)]
 fn copy(to: &mut [u8], at: usize, from: &[u8], start: usize, len: usize) {
     match (from[start..].first_chunk::<BLOCK>(), to[at..].first_chunk_mut::<BLOCK>()) {
@@ -213,7 +214,7 @@ fn copy(to: &mut [u8], at: usize, from: &[u8], start: usize, len: usize) {
     }
 }
 
-/// The first eight bytes as a number that orders like them, zero-padded.
+/// The first eight bytes, zero-padded, as a number with the same ordering.
 #[inline(always)]
 fn prefix(data: &[u8], from: usize, len: usize) -> u64 {
     match data[from..].first_chunk::<8>() {
@@ -223,7 +224,7 @@ fn prefix(data: &[u8], from: usize, len: usize) -> u64 {
     }
 }
 
-/// The place of the text of the part that begins at `at` of a well-formed set.
+/// The range of the name or value whose length prefix is at offset `at` of a well-formed set.
 fn part(out: &[u8], at: usize) -> Range<usize> {
     let first = out[at] as usize;
     if first < LONG {

@@ -1,7 +1,7 @@
-//! From the bytes of a write request to a [`Batch`](crate::model::Batch).
+//! Decodes a write request into a [`Batch`](crate::model::Batch).
 //!
-//! *Invariants:* any bytes give a batch or an error, never a panic, and never more memory than the limits say. A batch
-//! holds canonical label sets and valid histograms only; what was left out is counted in its `Rejections`.
+//! *Invariants:* any input yields a batch or an error, without panicking or exceeding the memory limits. A batch holds
+//! only canonical label sets and valid histograms; rejected rows are counted in its `Rejections`.
 //!
 //! *Not here:* limits of tenants and time (`ingest::admit`), HTTP (`api`).
 

@@ -1,7 +1,7 @@
-//! Decoders waiting for the next request, so that their memory is reused.
+//! A pool of decoders, so that requests reuse their memory.
 //!
-//! *Invariants:* at most `idle` decoders wait, none of which holds more than [`KEEP_BYTES`]: one huge request does not
-//! pin its memory.
+//! *Invariants:* the pool keeps at most `max_idle` decoders, none larger than [`MAX_POOLED_BYTES`], so a huge request
+//! does not pin its memory.
 //!
 //! *Not here:* how many requests may run at once (`api`).
 
@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 use super::Decoder;
 
-/// Memory up to which a decoder is worth keeping, bytes.
+/// Larger decoders are dropped instead of pooled.
 const KEEP_BYTES: usize = 8 << 20;
 
-/// A pool; clones share it.
+/// Clones share the same pool.
 #[derive(Clone)]
 pub struct DecoderPool {
     waiting: Arc<Mutex<Vec<Decoder>>>,
@@ -23,19 +23,18 @@ pub struct DecoderPool {
 }
 
 impl DecoderPool {
-    /// A pool that keeps at most `idle` unused decoders.
     pub fn new(idle: usize) -> Self {
         Self { waiting: Arc::default(), idle }
     }
 
-    /// A decoder, used or new; it goes back to the pool when dropped.
+    /// Returns an idle decoder, or a new one.
     pub fn take(&self) -> PooledDecoder {
         let decoder = self.waiting.lock().pop().unwrap_or_default();
         PooledDecoder { decoder, pool: self.clone() }
     }
 }
 
-/// A decoder on loan.
+/// A decoder that returns to its pool when dropped.
 pub struct PooledDecoder {
     decoder: Decoder,
     pool: DecoderPool,

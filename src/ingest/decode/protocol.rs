@@ -1,6 +1,7 @@
-//! Which remote write version a request speaks.
+//! Determines the remote write version of a request.
 //!
-//! *Invariants:* what is not understood is refused, never guessed; absent headers mean 1.0 in snappy, as old senders have it.
+//! *Invariants:* unknown values are rejected, never guessed. Absent headers mean 1.0 with snappy, as old senders
+//! expect.
 //!
 //! *Not here:* the status code of a refusal (415, `api`).
 //!
@@ -18,10 +19,10 @@ pub enum Protocol {
 /// A media type or encoding that is not remote write.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnsupportedMedia {
-    /// Of the body.
-    #[error("read write request: content type {0:?} is not application/x-protobuf of a known message")]
+    /// The `Content-Type` is not supported.
+    #[error("read write request: content type {0:?} is not application/x-protobuf with a supported proto")]
     Type(String),
-    /// Of its compression.
+    /// The `Content-Encoding` is not supported.
     #[error("read write request: content encoding {0:?} is not snappy")]
     Encoding(String),
 }

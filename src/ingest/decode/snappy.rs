@@ -1,12 +1,12 @@
 //! Decompression of snappy blocks into a reused buffer.
 //!
-//! *Invariants:* nothing is allocated before the length that the block declares was found within the limit.
+//! *Invariants:* the declared length is checked against the limit before anything is allocated.
 //!
-//! *Not here:* framed snappy (remote write does not use it), what the bytes mean.
+//! *Not here:* framed snappy (remote write does not use it), parsing the decompressed bytes.
 
 use super::DecodeError;
 
-/// Decompresses `body` into the front of `buffer` and returns how many bytes are there.
+/// Decompresses `body` into the front of `buffer` and returns the decompressed length.
 ///
 /// `buffer` only grows, so that its bytes are zeroed once and not for every request.
 pub(super) fn decompress(body: &[u8], limit: usize, buffer: &mut Vec<u8>) -> Result<usize, DecodeError> {
@@ -14,7 +14,7 @@ pub(super) fn decompress(body: &[u8], limit: usize, buffer: &mut Vec<u8>) -> Res
     if declared > limit {
         return Err(DecodeError::TooLarge { declared, limit });
     }
-    // Three bytes of a block make at most 64: what declares more lies, and is not worth its memory.
+    // Three compressed bytes expand to at most 64, so a larger declared size is false. Do not allocate for it.
     if declared / 22 > body.len() {
         return Err(DecodeError::Inflated { declared, body: body.len() });
     }

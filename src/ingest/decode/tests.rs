@@ -1,4 +1,4 @@
-//! Both decoders against the generated types as an oracle, and against bytes nobody should send.
+//! Tests both decoders against the generated protobuf types as an oracle, and against malformed input.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ fn request(timeseries: Vec<v1::TimeSeries>) -> Vec<u8> {
     v1::WriteRequest { timeseries, metadata: vec![] }.encode_to_vec()
 }
 
-/// What of a series must come out, in a form both versions can be compared in.
+/// A decoded series, in a form that can be compared across protocol versions.
 #[derive(Debug, PartialEq)]
 struct Plain {
     labels: Labels,
@@ -184,7 +184,7 @@ proptest! {
             let at = at % message.len();
             message[at] = byte;
             let ours = decode(protocol, &message);
-            // What we accept, the oracle accepts, with as many series at most (it keeps those without samples).
+            // If both accept the message, the oracle has at least as many series: it keeps those without samples.
             if let Ok(decoder) = ours {
                 let kept = decoder.batch.series.len();
                 match protocol {
@@ -263,7 +263,7 @@ fn v2_keeps_histograms_exemplars_start_times_and_one_metadata_row_per_family() {
     let b = &decoder.batch;
     assert_eq!(b.series.len(), 2);
     assert!(is_stale(b.samples[0].v));
-    assert_eq!((b.samples[0].start, b.histograms[0].start), (4, 2), "its own wins over the series'");
+    assert_eq!((b.samples[0].start, b.histograms[0].start), (4, 2), "a sample's own start timestamp wins");
     let h = &b.histograms[0].h;
     assert!(h.is_custom() && !h.integer && h.positive == [1.0, 1.5] && h.custom_values == [0.5]);
     assert_eq!(b.exemplars[0].labels.get("trace_id"), "abc");
@@ -361,8 +361,8 @@ fn histograms_finer_than_what_is_stored_are_merged() {
 fn a_body_of_the_other_version_is_refused_with_its_name() {
     let v1 = request(vec![series(&[("__name__", "up")], &[(1, 1.0)])]);
     for (protocol, body, found) in [(Protocol::V1, rich_v2(), "2.0"), (Protocol::V2, v1, "1.0")] {
-        let Err(e) = decode(protocol, &body) else { panic!("a body of {found} is taken") };
-        assert!(e.to_string().contains(&format!("the body is of remote write {found}")), "{e}");
+        let Err(e) = decode(protocol, &body) else { panic!("a body of {found} was accepted") };
+        assert!(e.to_string().contains(&format!("the body is remote write {found}")), "{e}");
     }
 }
 

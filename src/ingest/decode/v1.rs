@@ -1,6 +1,6 @@
 //! Remote write 1.0: `prometheus.WriteRequest`.
 //!
-//! *Invariants:* label bytes go from the request to the batch once; fields may come in any order.
+//! *Invariants:* label bytes are copied from the request into the batch in one pass. Fields may appear in any order.
 //!
 //! *Not here:* limits and refusals (`assembly`), canonical form (`labels`).
 //!
@@ -11,14 +11,14 @@ use super::labels::LabelWriter;
 use super::wire::{FIXED64, Fault, LEN, Reader, VARINT, Wire, WireError, tag};
 use crate::model::{MetricType, SampleRow};
 
-/// Place of a text in the request.
+/// Start and end offset of a string in the request.
 type Place = (usize, usize);
 
 /// Decodes a request; an error comes with the index of the series it was found in.
 pub(super) fn decode(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Result<(), (Option<usize>, WireError)> {
     const TIMESERIES: u32 = tag(1, LEN);
     const METADATA: u32 = tag(3, LEN);
-    // Symbols and series of 2.0, whose message has none of the fields above.
+    // The symbols and series fields of 2.0, which uses none of the field numbers above.
     const OTHER_VERSION: [u32; 2] = [tag(4, LEN), tag(5, LEN)];
     loop {
         let outside = |e: WireError| (None, e.inside("WriteRequest"));
@@ -67,7 +67,7 @@ fn histogram(message: Reader<'_>, a: &mut Assembly<'_>, marks: &mut Marks) -> Wi
     a.histogram(message, false, marks)
 }
 
-/// Reads one label into `writer`, and those that follow it in the plain form.
+/// Reads one label into `writer`, then resumes the fast path.
 #[inline]
 fn label(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) -> Wire<()> {
     let (name, value) = any_label(r.message()?).map_err(|e| e.inside("Label"))?;
@@ -76,7 +76,7 @@ fn label(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) -> Wire<()>
     Ok(())
 }
 
-/// Reads the labels that follow in the plain form, tags included.
+/// Reads labels, including their tags, for as long as the fast path applies.
 #[inline]
 fn plain_labels(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) {
     let pos = writer.push_plain(r.data(), r.pos(), r.end(), limit);

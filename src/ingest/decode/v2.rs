@@ -1,7 +1,7 @@
 //! Remote write 2.0: `io.prometheus.write.v2.Request`.
 //!
-//! *Invariants:* symbols are checked once, wherever in the request they stand; a reference outside the table refuses its
-//! series and nothing else.
+//! *Invariants:* symbols are collected once, wherever they appear in the request. A reference outside the symbol table
+//! rejects only its series.
 //!
 //! *Not here:* limits and refusals (`assembly`), canonical form (`labels`).
 //!
@@ -17,15 +17,15 @@ use crate::model::{METRIC_NAME, MetricType, SampleRow};
 
 const SYMBOLS: u32 = tag(4, LEN);
 const TIMESERIES: u32 = tag(5, LEN);
-/// Series and metadata of 1.0, whose message has none of the fields above.
+/// The series and metadata fields of 1.0, which uses none of the field numbers above.
 const OTHER_VERSION: [u32; 2] = [tag(1, LEN), tag(3, LEN)];
 
 /// Tables of one request, reused for the next.
 #[derive(Default)]
 pub(super) struct Symbols {
-    /// Place of each symbol in the request.
+    /// Byte range of each symbol in the request.
     places: Vec<(u32, u32)>,
-    /// References of the series' labels being read: name, value, name, value, …
+    /// Label references of the current series: name, value, name, value, …
     refs: Vec<u32>,
     exemplar_refs: Vec<u32>,
     /// Metadata already in the batch: references of name, help and unit, and the type.
@@ -71,7 +71,7 @@ impl Symbols {
     }
 }
 
-/// What a series says about its metric, by reference.
+/// A series' metadata, as symbol references.
 #[derive(Default)]
 struct MetadataRefs {
     kind: u64,
@@ -138,8 +138,8 @@ fn series(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> 
     }
 }
 
-/// Writes the labels of a series, unless all references to them, `named` so far, are resolved. Refused histograms and exemplars are
-/// reported with them, and mostly come later.
+/// Writes the labels of the current series, unless no reference was added since the `resolved` ones. It runs before
+/// histograms and exemplars, which usually follow the labels, because their rejection messages include the labels.
 #[inline]
 fn name(data: &[u8], s: &Symbols, a: &mut Assembly<'_>, named: &mut usize) {
     if std::mem::replace(named, s.refs.len()) != s.refs.len() {
@@ -151,7 +151,7 @@ fn name(data: &[u8], s: &Symbols, a: &mut Assembly<'_>, named: &mut usize) {
 const PACKED: u32 = tag(1, LEN);
 const SINGLE: u32 = tag(1, VARINT);
 
-/// Reads label references; those past `limit` are dropped, which [`resolve`] finds out by the even limit plus one.
+/// Reads label references. Keeps at most `limit + 1`, so that [`resolve`] can detect an overflow.
 #[inline]
 fn references(r: &mut Reader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> Wire<()> {
     if t == SINGLE {

@@ -17,12 +17,12 @@ pub(super) const FIXED64: u32 = 1;
 pub(super) const LEN: u32 = 2;
 const FIXED32: u32 = 5;
 
-/// The tag of a field: its number and wire type as they stand on the wire.
+/// Combines a field number and a wire type into a tag.
 pub(super) const fn tag(field: u32, wire_type: u32) -> u32 {
     (field << 3) | wire_type
 }
 
-/// What is wrong with the bytes.
+/// The kind of a wire format error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// The buffer ends inside a value.
@@ -31,29 +31,27 @@ pub enum Fault {
     Varint,
     /// A length that points past the end of the enclosing message.
     Length {
-        /// What the bytes say.
         declared: u64,
-        /// What the enclosing message still has.
+        /// Bytes remaining in the enclosing message.
         left: usize,
     },
     /// A field number of zero or a tag above 32 bits.
     Tag(u64),
     /// A wire type that the field does not have, or that does not exist.
     WireType(u32),
-    /// More of something than one request may hold.
+    /// A per-request limit was exceeded.
     TooMany {
-        /// Of what.
+        /// Name of the limited items, in the plural.
         what: &'static str,
-        /// How many are allowed.
         limit: usize,
     },
     /// Text that is not UTF-8.
     Utf8,
-    /// A field that only the message of the other version of remote write has.
+    /// A field that belongs to the other remote write version.
     OtherVersion {
         /// The version that the request declares.
         declared: &'static str,
-        /// The version of its body.
+        /// The version detected in the body.
         found: &'static str,
     },
 }
@@ -69,22 +67,21 @@ impl fmt::Display for Fault {
             Self::TooMany { what, limit } => write!(f, "more than {limit} {what} in one request"),
             Self::Utf8 => f.write_str("the text is not valid UTF-8"),
             Self::OtherVersion { declared, found } => {
-                write!(f, "the body is of remote write {found}, Content-Type declares {declared}")
+                write!(f, "the body is remote write {found}, but Content-Type declares {declared}")
             }
         }
     }
 }
 
-/// A fault and its place.
+/// A wire format error and its location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WireError {
-    /// Message type it was found in, `""` while not known.
+    /// The enclosing message type; `""` until it is known.
     pub message: &'static str,
-    /// Number of the field last begun there, 0 when none was.
+    /// Number of the last field started in that message; 0 if none.
     pub field: u32,
     /// Byte offset in the decompressed request.
     pub offset: usize,
-    /// What is wrong.
     pub fault: Fault,
 }
 
@@ -126,23 +123,23 @@ impl<'a> Reader<'a> {
         &self.data[self.pos..self.end]
     }
 
-    /// Where the next byte is read.
+    /// Offset of the next byte to read.
     pub(super) fn pos(&self) -> usize {
         self.pos
     }
 
-    /// Where this message ends.
+    /// Offset of the end of this message.
     pub(super) fn end(&self) -> usize {
         self.end
     }
 
-    /// Continues at `pos`, which lies between the current place and the end.
+    /// Moves to `pos`, which must lie between the current offset and the end.
     pub(super) fn seek(&mut self, pos: usize) {
         debug_assert!(self.pos <= pos && pos <= self.end);
         self.pos = pos.min(self.end);
     }
 
-    /// An error at the current place.
+    /// Returns an error at the current offset.
     #[cold]
     pub(super) fn fail<T>(&self, fault: Fault) -> Wire<T> {
         Err(WireError { message: "", field: self.field, offset: self.pos, fault })
@@ -170,7 +167,6 @@ impl<'a> Reader<'a> {
         Ok(raw as u32)
     }
 
-    /// A varint.
     #[inline]
     pub(super) fn varint(&mut self) -> Wire<u64> {
         match self.data[..self.end].get(self.pos) {
@@ -198,7 +194,6 @@ impl<'a> Reader<'a> {
         self.fail(if bytes.len() < 10 { Fault::Truncated } else { Fault::Varint })
     }
 
-    /// A zigzag-encoded varint.
     pub(super) fn zigzag(&mut self) -> Wire<i64> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
@@ -210,7 +205,6 @@ impl<'a> Reader<'a> {
         Ok((n >> 1) as i32 ^ -((n & 1) as i32))
     }
 
-    /// A double.
     #[inline]
     pub(super) fn double(&mut self) -> Wire<f64> {
         match self.rest().first_chunk::<8>() {
@@ -222,7 +216,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The bounds of a length-delimited field, which is stepped over.
+    /// Skips a length-delimited field and returns its byte range.
     #[inline]
     pub(super) fn span(&mut self) -> Wire<(usize, usize)> {
         let len = self.varint()?;
@@ -255,8 +249,8 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.bytes()?).or_else(|_| at.fail(Fault::Utf8))
     }
 
-    /// Steps over a field of which only the tag was read. `known` are the field numbers of the schema: one of those with
-    /// another wire type is an error, as the caller has handled the right one.
+    /// Skips a field whose tag was just read. `known` lists the schema's field numbers. The caller handles their
+    /// correct wire types, so a known field here is an error.
     pub(super) fn skip(&mut self, tag: u32, known: &[u32]) -> Wire<()> {
         let wire_type = tag & 7;
         if known.contains(&(tag >> 3)) {
@@ -267,7 +261,7 @@ impl<'a> Reader<'a> {
             LEN => self.span().map(drop),
             FIXED64 => self.advance(8),
             FIXED32 => self.advance(4),
-            // Groups left protobuf in 2008; no sender of remote write has them.
+            // Groups were deprecated in 2008; no remote write sender uses them.
             other => self.fail(Fault::WireType(other)),
         }
     }

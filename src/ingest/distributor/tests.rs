@@ -1,4 +1,4 @@
-//! Rows that look for their leader among nodes that only pretend.
+//! Tests leader discovery and retries against mock nodes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::model::{Batch, Epoch, Labels, SampleRow, TenantId};
 use crate::proto::v1::failure::Kind as Wire;
 use crate::raft::{Peer, RaftError, ReplicaId, StateMachine};
 
-/// Who is asked, and what the node answers; each answer takes it 100 ms.
+/// The expected target node and its response, for each request. Each response takes 100 ms.
 type Answers = Vec<(u64, Result<AppendReply, PeerError>)>;
 
-/// A map of epoch 1, whose shards have their replicas on node 1, which has not started them.
+/// A shard map of epoch 1. Its replicas are placed on node 1 but not started.
 fn meta(shards: u32) -> (Machine, Views) {
     let (mut machine, views) = Machine::new();
     let init = Init {
@@ -36,12 +36,12 @@ fn meta(shards: u32) -> (Machine, Views) {
     (machine, views)
 }
 
-/// A distributor on node 1, which has no replica; whoever is asked must be the next in `answers`.
+/// A distributor on node 1, which has no replica. Requests must go to the nodes in `responses`, in order.
 fn distributor(views: Views, answers: Answers) -> (Distributor, Arc<Mutex<VecDeque<AppendRequest>>>) {
     let (clock, asked) = (Arc::new(ManualClock::at(0)), Arc::new(Mutex::new(VecDeque::new())));
     let (answers, time, seen) = (Mutex::new(VecDeque::from(answers)), Arc::clone(&clock), Arc::clone(&asked));
     let send: SendRows = Arc::new(move |node, request| {
-        let (expected, answer) = answers.lock().pop_front().expect("nobody else is asked");
+        let (expected, answer) = answers.lock().pop_front().expect("no further request is expected");
         assert_eq!(node, NodeId(expected));
         seen.lock().push_back(request);
         time.set(time.now_ms() + 100);
@@ -102,7 +102,7 @@ fn refused(e: &RaftError) -> Result<AppendReply, PeerError> {
 }
 
 fn refused_as(kind: Wire) -> Result<AppendReply, PeerError> {
-    Ok(AppendReply { failure: Some(refusal(kind, "so it is".into())), ..AppendReply::default() })
+    Ok(AppendReply { failure: Some(refusal(kind, "mock failure".into())), ..AppendReply::default() })
 }
 
 const GROUP: GroupId = GroupId(1 << 32 | 1);
@@ -113,7 +113,7 @@ async fn an_answer_that_names_the_leader_is_followed_at_once_and_remembered() {
     let (distributor, asked) = distributor(views, vec![(2, not_leader(3)), (3, stored(2)), (3, stored(3))]);
     distributor.hints.set(GROUP, NodeId(2));
     let outcome = append(&distributor, &batch(3)).await.unwrap();
-    assert_eq!((outcome.samples, outcome.rejected.count(Reason::SampleTooOld)), (2, 1), "of one attempt");
+    assert_eq!((outcome.samples, outcome.rejected.count(Reason::SampleTooOld)), (2, 1), "counted once");
     append(&distributor, &batch(3)).await.unwrap();
     let asked = asked.lock();
     assert_eq!(asked[0].rows, asked[1].rows, "the same rows");
@@ -133,7 +133,7 @@ async fn rows_are_sent_again_whatever_became_of_them_until_one_attempt_is_answer
     ];
     let (distributor, asked) = distributor(views, answers);
     let asked_at = |n: usize| asked.lock().len() == n;
-    // What is believed changes while nobody takes them, as hints of other requests do.
+    // The hint changes between attempts, as if other requests had updated it.
     distributor.hints.set(GROUP, NodeId(2));
     let hint = async {
         for (after, node) in [(1, 3), (2, 3), (4, 2)] {
@@ -146,7 +146,7 @@ async fn rows_are_sent_again_whatever_became_of_them_until_one_attempt_is_answer
     let batch = batch(3);
     let (outcome, ()) = futures::join!(append(&distributor, &batch), hint);
     let outcome = outcome.unwrap();
-    assert_eq!((outcome.samples, outcome.rejected.total()), (3, 1), "of the last attempt alone");
+    assert_eq!((outcome.samples, outcome.rejected.total()), (3, 1), "only the last attempt counts");
     assert!(asked_at(5));
 }
 
@@ -164,7 +164,7 @@ async fn rows_that_nobody_takes_in_time_are_refused_with_what_was_tried_last() {
     let batch = batch(1);
     let e = tokio::select! { outcome = append(&distributor, &batch) => outcome.unwrap_err(), () = believe => unreachable!() };
     assert_eq!((e.kind(), asked.lock().len()), (Kind::Unavailable, 10));
-    let want = "append to shard 0: not taken within 1s, tried 10 times, last node 2: so it is";
+    let want = "append to shard 0: not accepted within 1s after 10 attempts, last error: node 2: mock failure";
     assert_eq!(e.to_string(), want);
 }
 
@@ -175,7 +175,7 @@ async fn what_would_be_refused_again_is_not_sent_again() {
         let (distributor, asked) = distributor(views, vec![(2, answer)]);
         distributor.hints.set(GROUP, NodeId(2));
         let e = append(&distributor, &batch(1)).await.unwrap_err();
-        assert!(e.to_string().contains("node 2: so it is"), "{e}");
+        assert!(e.to_string().contains("node 2: mock failure"), "{e}");
         assert_eq!((e.kind(), asked.lock().len()), (kind, 1));
     }
 }

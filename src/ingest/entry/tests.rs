@@ -1,4 +1,4 @@
-//! Entries round-trip and survive any bytes.
+//! Tests that entries round-trip and that arbitrary bytes never cause a panic.
 
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ fn control_entries_round_trip() {
     assert_eq!(tables, [("a".to_owned(), 3)]);
 }
 
-/// Reads everything there is, so that a malformed part cannot hide.
+/// Decodes every row, so that lazy decoding cannot hide an error.
 fn read_all(entry: &[u8]) -> Result<(), Malformed> {
     if let Command::Append(sections) = Command::decode(entry)? {
         for s in sections {
@@ -126,7 +126,7 @@ fn a_section_of_another_node_is_taken_only_if_all_of_it_can_be_read_and_it_makes
     assert!(check_known(&section.finish("..", 0)).is_err());
 }
 
-/// What the logs of running nodes hold.
+/// The logs of running nodes contain entries in this format.
 #[test]
 fn entries_of_the_release_before_are_read() {
     let mut b = SectionBuilder::default();

@@ -1,4 +1,4 @@
-//! A node that leads its shards, and another that sends it rows.
+//! Tests forwarding rows to a node that leads all shards.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ fn clock() -> Arc<dyn Clock> {
     Arc::new(SystemClock::new())
 }
 
-/// A node with all shards, and room for five series.
+/// A node with all shards and a limit of five series.
 async fn leader(inflight_bytes: u64) -> Leader {
     let (mut registry, disk) = (Registry::default(), Arc::new(SimDisk::new(1)));
     let raft_metrics = raft::Metrics::register(&mut registry);
@@ -68,7 +68,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         shards.add(Arc::new(Shard::new(id, state, group)));
     }
     let metrics = metrics::Metrics::register(&mut registry);
-    let nobody = |_, _| panic!("a leader sends nothing on");
+    let nobody = |_, _| panic!("a leader must not forward rows");
     let flusher = Flusher {
         shards: shards.clone(),
         meta: meta::Client { group, views: views.clone(), peers: Peers::default(), clock: clock() },
@@ -131,7 +131,7 @@ fn ways(
 fn other(leader: &Leader) -> Distributor {
     let ingest = Arc::clone(&leader.ingest);
     let send: crate::ingest::distributor::SendRows = Arc::new(move |node, request| {
-        assert_eq!(node, NodeId(1), "where the placement is");
+        assert_eq!(node, NodeId(1), "the shards are placed on node 1");
         let ingest = Arc::clone(&ingest);
         Box::pin(async move { Ok::<_, PeerError>(ingest.append_rows(request).await) })
     });
@@ -149,7 +149,7 @@ fn batch(series: std::ops::Range<u32>, value: f64) -> Batch {
 
 async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome, IngestError> {
     let tenant = TenantId::anonymous();
-    // The sender's limit of series does not matter: it does not know what the shards hold.
+    // The sender's series limit is ignored: only the leader has the series counts.
     let budget = SeriesBudgets::default().of(&tenant);
     let request = Request {
         tenant: &tenant,
@@ -199,7 +199,7 @@ async fn others_are_asked_once_a_leader_here_has_refused() {
     leader.host.shutdown().await;
 }
 
-/// A sample of a series, hours from now.
+/// One sample of a series, `hours` from now.
 fn at(series: u32, hours: i64) -> Batch {
     let mut batch = batch(series..series + 1, 1.0);
     batch.samples[0].t = clock().now_ms() + hours * 3_600_000;
@@ -215,9 +215,9 @@ async fn a_sample_from_a_clock_that_was_ahead_makes_no_others_late() {
         stored.unwrap().samples
     };
     assert_eq!(stored(at(0, 0)).await, 1);
-    // The node that takes it has that clock, and sees nothing wrong.
+    // The receiving node's clock is ahead too, so it accepts the sample.
     assert_eq!(append(&other, &at(0, 9)).await.unwrap().samples, 1);
-    // All series of a shard, known or not, and through another node or not.
+    // Covers existing and new series, written locally and forwarded.
     for series in 0..4 {
         assert_eq!(stored(at(series, 0)).await, 1, "series {series}");
         assert_eq!(stored(at(series, -3)).await, 1, "series {series}");
@@ -252,7 +252,7 @@ async fn rows_are_refused_for_want_of_room_before_they_are_unpacked() {
     let leader = leader(1000).await;
     let _taken = leader.ingest.gate.enter(990).unwrap();
     let e = append(&other(&leader), &batch(0..4, 1.0)).await.unwrap_err();
-    assert!(matches!(&e, IngestError::Overloaded(why) if why.contains("node 1: requests in work")), "{e}");
+    assert!(matches!(&e, IngestError::Overloaded(why) if why.contains("node 1: in-flight requests")), "{e}");
     leader.host.shutdown().await;
 }
 
@@ -281,7 +281,7 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
         let failure = reply.failure.unwrap();
         assert_eq!(failure.kind(), want, "case {n}: {}", failure.message);
     }
-    // All rows for one shard: some are not its own.
+    // Send all rows to one shard, although some belong to the other.
     let (tenant, budget) = (TenantId::anonymous(), SeriesBudgets::default().of(&TenantId::anonymous()));
     let batch = batch(0..8, 1.0);
     let request = Request {
@@ -304,6 +304,6 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
         ..Default::default()
     };
     let failure = leader.ingest.append_rows(misplaced).await.failure.unwrap();
-    assert_eq!((failure.kind(), failure.message.as_str()), (Wire::Invalid, "a row is not of shard 0"));
+    assert_eq!((failure.kind(), failure.message.as_str()), (Wire::Invalid, "a row does not belong to shard 0"));
     leader.host.shutdown().await;
 }

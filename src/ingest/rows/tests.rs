@@ -1,4 +1,4 @@
-//! Rows come back as they were sent, and no bytes do harm.
+//! Tests that rows round-trip and that arbitrary bytes are handled safely.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ fn unpacked(packed: Packed) -> Result<Batch, Malformed> {
     Ok(batch)
 }
 
-/// Everything a batch says of a series, independent of where it stands.
+/// The contents of a series, independent of its position in the batch.
 fn said(batch: &Batch, row: &SeriesRow) -> impl PartialEq + std::fmt::Debug + use<> {
     let samples: Vec<_> = batch.samples_of(row).iter().map(|s| (s.t, s.v.to_bits(), s.start)).collect();
     (
@@ -167,7 +167,7 @@ fn lengths_that_lie_are_refused_before_memory_is_taken() {
 
 #[test]
 fn labels_longer_than_announced_are_refused() {
-    // Front coding writes out much from little: 200 rows of 1,000 shared bytes.
+    // Front coding can expand greatly: 200 rows share 1,000 bytes.
     let (mut front, label) = (Vec::new(), Labels::from_pairs([("a", "b".repeat(1000))]));
     for n in 0..200 {
         let labels = label.canonical().as_bytes();

@@ -1,10 +1,12 @@
-//! A shard's state, replayed from a log that lacks entries.
+//! Salvages a shard's state from a log with missing entries.
 //!
-//! *Invariants:* no sample goes to another series than its own. Series are numbered in the order in which entries make them, so an id that
-//! was given after the first gap may be that of another series now: samples that are named by such an id are left out, and counted.
-//! Windows are not closed after a gap, as their numbers would be wrong: they are flushed once more, under numbers that were never used.
+//! *Invariants:*
+//! - No sample is attributed to the wrong series. Ids are assigned in log order, so an id assigned after the first gap
+//!   may now belong to another series. Samples that use such an id are dropped and counted.
+//! - Windows are not closed after a gap, because their sequences would be wrong. They are flushed again under unused
+//!   sequences.
 //!
-//! *Not here:* reading the log (`raft::salvage`), what the cluster knows of flushes (`meta`).
+//! *Not here:* reading the log (`raft::salvage`), the cluster's record of flushes (`meta`).
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -20,19 +22,18 @@ use crate::ingest::series_budget::SeriesBudgets;
 use crate::model::SeriesId;
 use crate::raft::{SnapshotWriter, StateMachine};
 
-/// A state that is replayed.
+/// A shard state that is being rebuilt from a damaged log.
 pub struct Remains {
     state: SharedShard,
     machine: ShardMachine,
     budgets: SeriesBudgets,
-    /// The first id that may have been given to more than one series.
+    /// The first id that may have been assigned to more than one series.
     unsure_from: Option<SeriesId>,
-    /// Samples that were left out.
+    /// Samples dropped because their series could not be identified.
     pub lost_samples: u64,
 }
 
 impl Remains {
-    /// An empty shard.
     pub fn new(seed: u64) -> Self {
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), seed))));
         let budgets = SeriesBudgets::default();
@@ -40,18 +41,17 @@ impl Remains {
         Self { state, machine, budgets, unsure_from: None, lost_samples: 0 }
     }
 
-    /// Replaces the state by a snapshot's.
+    /// Replaces the state with a snapshot.
     pub fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         self.machine.restore(from)
     }
 
-    /// Notes that entries are missing.
+    /// Records that entries are missing at this point.
     pub fn lose(&mut self) {
         let next = self.state.read().head.next_series();
         self.unsure_from.get_or_insert(next);
     }
 
-    /// Applies an entry.
     pub fn apply(&mut self, index: u64, entry: &Bytes) {
         let Some(unsure_from) = self.unsure_from else {
             self.machine.apply(index, entry);
@@ -66,7 +66,7 @@ impl Remains {
         }
     }
 
-    /// Appends what can be told of a section; how many samples cannot.
+    /// Appends the samples whose series can be identified. Returns the number of dropped samples.
     fn append(&self, section: &Section<'_>, unsure_from: SeriesId) -> u64 {
         let known = |id: u32| if id < unsure_from.0 { SeriesId(id) } else { NOBODY };
         let appended = self.state.write().append_of(section, &self.budgets, known);
@@ -79,7 +79,7 @@ impl Remains {
         self.state.read().ledger.tables.iter().map(|(tenant, version)| (tenant.clone(), *version)).collect()
     }
 
-    /// The state, of a shard whose flushes up to `flushed` are in the tables.
+    /// Returns a snapshot of the state. `flushed` is the shard's last flush sequence that the tables hold.
     pub fn finish(mut self, flushed: u64) -> io::Result<SnapshotWriter> {
         if self.unsure_from.is_some() {
             let ledger = &mut self.state.write().ledger;
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(times(&remains, "a"), [1, 3, 4]);
         assert_eq!(times(&remains, "b"), [3], "its second sample may be that of the lost series");
         assert_eq!(remains.lost_samples, 2);
-        assert_eq!(remains.state.read().ledger.closed, [], "what was flushed is still here, and is flushed again");
+        assert_eq!(remains.state.read().ledger.closed, [], "the window stays open and is flushed again");
         let state = Arc::clone(&remains.state);
         drop(remains.finish(7).unwrap());
         assert_eq!(state.read().ledger.last_sequence, 7);

@@ -1,4 +1,4 @@
-//! A shard's state after entries, and after a snapshot of it.
+//! Tests applying entries to a shard and restoring it from a snapshot.
 
 use super::*;
 use crate::head::HeadOptions;
@@ -16,7 +16,7 @@ fn machine() -> (ShardMachine, SharedShard) {
     (ShardMachine::new(Arc::clone(&state), SeriesBudgets::default()), state)
 }
 
-/// Series that the node of a machine counts.
+/// The tenant's series count in the machine's budget.
 fn counted(machine: &ShardMachine) -> u64 {
     machine.budgets.of(&TenantId::new(TENANT).unwrap()).active()
 }
@@ -25,7 +25,7 @@ fn labels(name: &str) -> Labels {
     Labels::from_pairs([("__name__", name), ("job", "x")])
 }
 
-/// An append of samples to one series named by its labels, or by its id.
+/// Appends samples to one series, given by metric name (`Ok`) or by id (`Err`).
 fn append(machine: &mut ShardMachine, index: u64, series: Result<&str, u32>, samples: &[(i64, f64)]) -> SectionReply {
     let mut section = SectionBuilder::default();
     let series = match series {
@@ -87,7 +87,7 @@ fn a_flushed_window_leaves_and_its_idle_series_retire() {
     assert_eq!(
         closed,
         [ClosedWindow { sequence: 1, start: WINDOW_MS, generation: 0 }],
-        "nothing to close is no window"
+        "closing a window twice records it once"
     );
     assert_eq!(read(&state, "a").len(), 1, "closed windows are still read");
     let late = append(&mut m, 5, Ok("b"), &[(2 * WINDOW_MS - 5, 1.5)]);
@@ -152,7 +152,7 @@ fn a_node_counts_what_its_replicas_hold_and_no_longer_when_they_go() {
     first.apply(5, &flushed_entry(1, &[]));
     assert_eq!(budget.active(), 2, "the series of the flushed window retired");
     second.restore(&mut snapshot.as_slice()).unwrap();
-    assert_eq!(budget.active(), 3, "the two of the snapshot in the place of one");
+    assert_eq!(budget.active(), 3, "the snapshot's two series replace one");
     assert!(second.restore(&mut &snapshot[..snapshot.len() / 2]).is_err());
     assert_eq!(budget.active(), 3, "a snapshot that cannot be read changes nothing");
     drop(second);
@@ -170,7 +170,7 @@ fn a_damaged_snapshot_is_refused() {
         let mut bad = good.clone();
         bad[at] ^= 0x55;
         let (mut other, _) = machine();
-        // The raft layer checks a snapshot's CRC before it gets here; this must only not panic or be taken for another.
+        // The Raft layer checks the CRC first. Here, corruption must only not panic or restore a different head.
         if other.restore(&mut bad.as_slice()).is_ok() {
             assert!(at < 20, "byte {at} of {} is not checked", good.len());
         }
@@ -183,12 +183,12 @@ fn a_sealed_shard_takes_nothing_and_is_over_when_all_of_it_is_in_the_table() {
     append(&mut m, 1, Ok("a"), &[(0, 1.0)]);
     m.apply(2, &seal_entry());
     assert!(!state.read().is_over(), "a sample is not in the table yet");
-    assert_eq!(counted(&m), 0, "the series has its place in the next epoch");
+    assert_eq!(counted(&m), 0, "the series is counted in the next epoch");
     let mut section = SectionBuilder::default();
     let series = section.new_series(1, labels("a").canonical());
     section.float(series, &SampleRow { t: 1, v: 2.0, start: 0 });
     let late = section.finish(TENANT, 0);
-    assert!(m.apply(3, &append_entry([late.as_slice()].into_iter())).is_empty(), "it says that it is sealed");
+    assert!(m.apply(3, &append_entry([late.as_slice()].into_iter())).is_empty(), "an empty reply means sealed");
     let (mut copy, copied) = machine();
     copy.restore(&mut snapshot_of(&mut m).as_slice()).unwrap();
     for (m, state) in [(&mut m, &state), (&mut copy, &copied)] {
