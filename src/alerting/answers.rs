@@ -1,8 +1,9 @@
-//! Answers to the queries of templates: what an evaluation found is shown again by all who tell of its alerts.
+//! Caches the results of template queries, so that notifications and the API show the values that the evaluation saw.
 //!
-//! *Invariants:* an answer is of one moment and one text, and stays what it was. Dropped answers are asked for again.
+//! *Invariants:* a result belongs to one timestamp and one query text, and never changes. Evicted results are queried
+//! again.
 //!
-//! *Not here:* asking (`evaluation`).
+//! *Not here:* running the queries (`evaluation`).
 
 use std::collections::BTreeMap;
 
@@ -11,20 +12,20 @@ use parking_lot::Mutex;
 use crate::model::TenantId;
 use crate::rules::template::Answer;
 
-/// Most answers and results that are kept, and most results in one: a template shows a few.
+/// Maximum weight of the whole cache and of one entry. Templates normally show only a few samples.
 const KEPT: (usize, usize) = (50_000, 100);
 
-/// The moment, whose samples were read, and the query.
+/// The evaluation time, the source tenants and the query text.
 pub(super) type Question = (i64, Vec<TenantId>, String);
 
-/// Answers of the last evaluations.
+/// Template query results from recent evaluations.
 #[derive(Default)]
 pub struct TemplateAnswers(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
     answers: BTreeMap<Question, Answer>,
-    /// Answers and their results.
+    /// Number of entries plus the number of samples in them.
     count: usize,
 }
 
@@ -37,7 +38,7 @@ impl TemplateAnswers {
         self.0.lock().answers.get(question).cloned()
     }
 
-    /// Keeps an answer, in the place of the oldest ones if there are many.
+    /// Caches a result, evicting the oldest entries if the cache is full.
     pub(super) fn keep(&self, question: Question, answer: &Answer) {
         if count_of(answer) > KEPT.1 {
             return;

@@ -1,12 +1,12 @@
-//! Records the past: evaluates recording rules at slots that came before the rules.
+//! Backfills recording rules: evaluates them at slots from before the rules existed.
 //!
-//! *Terms:* a *job* does that for some groups of a tenant. It takes their rules in order, each through the whole time, as later
-//! ones read the results.
+//! *Terms:* a *job* backfills some rule groups of one tenant. It evaluates each rule over the whole time range before
+//! starting the next, because later rules read the results of earlier ones.
 //!
-//! *Invariants:* results have the times and values that the owner of the group would have had decided. Samples that are stored
-//! already stay as they are, so a job that ended early can be begun anew. A node runs one job at a time.
+//! *Invariants:* results have the timestamps and values that live evaluation would have produced. Stored samples are
+//! never overwritten, so an interrupted job can be restarted. A node runs one job at a time.
 //!
-//! *Not here:* slots that come (`work`), what a rule makes of the results of its query (`recorder`).
+//! *Not here:* live evaluation (`work`), converting query results into samples (`recorder`).
 
 mod recorder;
 
@@ -31,78 +31,69 @@ use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 use recorder::Recorder;
 
-/// Slots of the first query of a rule, and at most. Each one has twice as many as the one before, unless that was too many.
+/// Initial and maximum number of slots per query. The number doubles after a success and halves after a failure.
 const SLOTS: [i64; 2] = [250, 11_000];
-/// Samples that are stored together, weighed as [`Batch::weight`] does.
+/// Samples are stored once their [`Batch::weight`] reaches this.
 const BATCH: usize = 500_000;
-/// After so many evaluations that failed one after another a rule is given up: it does not fit what there was.
+/// A rule is abandoned after this many consecutive failed evaluations: it does not fit the historical data.
 const MOST_FAILURES: usize = 100;
-/// How long to wait after something did not work that may work later.
+/// Delay before retrying after a transient error.
 const RETRY: Duration = Duration::from_secs(1);
-/// Jobs of a node that are not over, at most; and those that are remembered.
+/// Limits on this node's unfinished jobs and, below, on the jobs it lists.
 const MOST_WAITING: usize = 20;
 const REMEMBERED: usize = 100;
 
-/// What is to be recorded.
+/// The rules and time range to backfill.
 #[derive(Debug, Clone)]
 pub struct Wanted {
-    /// By whose rules.
     pub tenant: TenantId,
-    /// Only by those of this file, or namespace of the configuration API.
+    /// Restricts the job to this rule file or configuration API namespace.
     pub namespace: Option<String>,
-    /// Only by those of groups of this name.
+    /// Restricts the job to groups with this name.
     pub group: Option<String>,
-    /// The first and the last time at which a slot may be, milliseconds.
+    /// Inclusive time range of the slots, in milliseconds.
     pub range: [i64; 2],
 }
 
-/// How far a job is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobState {
-    /// Another one has to end first.
+    /// Queued behind another job.
     Waiting,
-    /// It works.
     Running,
-    /// Everything is stored.
+    /// All samples are stored.
     Done,
-    /// It was told to stop.
+    /// Stopped on request.
     Stopped,
-    /// It cannot go on, and why.
     Failed(String),
 }
 
-/// What a job did so far.
 #[derive(Debug, Clone)]
 pub struct Progress {
-    /// Whether it works.
     pub state: JobState,
-    /// Rules that it is through with.
+    /// Number of rules completed.
     pub rules_done: usize,
-    /// Up to when the next one is evaluated, milliseconds.
+    /// The last slot evaluated for the current rule, in milliseconds.
     pub evaluated_to: Option<i64>,
-    /// Samples stored.
+    /// Number of samples stored.
     pub samples: u64,
-    /// Samples that were refused: another value is stored, or there is no room for the series.
+    /// Samples rejected because a different value is already stored or a series limit is reached.
     pub refused: u64,
-    /// Evaluations that failed: they have no samples, as when slots come.
+    /// Number of failed evaluations. As in live evaluation, they produce no samples.
     pub failed: u64,
-    /// Why the last of them did.
+    /// The error of the last failed evaluation.
     pub failure: Option<String>,
 }
 
-/// A job.
 pub struct Job {
-    /// Its number on this node.
+    /// Unique on this node only.
     pub id: u64,
-    /// What it does.
     pub wanted: Wanted,
-    /// Rules that record something.
+    /// Number of recording rules to backfill.
     pub rules: usize,
     progress: Mutex<Progress>,
 }
 
 impl Job {
-    /// What it did so far.
     pub fn progress(&self) -> Progress {
         self.progress.lock().clone()
     }
@@ -111,7 +102,7 @@ impl Job {
         change(&mut self.progress.lock());
     }
 
-    /// Whether it was not over; it is from now on.
+    /// Moves the job to a final state. Returns `false`, and changes nothing, if it had already finished.
     fn end(&self, state: JobState) -> bool {
         let mut progress = self.progress.lock();
         let is_open = matches!(progress.state, JobState::Waiting | JobState::Running);
@@ -122,7 +113,7 @@ impl Job {
     }
 }
 
-/// The jobs of this node. They end with it.
+/// The backfill jobs of this node. They do not survive a restart.
 pub struct Backfills {
     tools: Arc<Tools>,
     turn: Arc<tokio::sync::Mutex<()>>,
@@ -138,12 +129,11 @@ struct Jobs {
 type Groups = Vec<(GroupKey, Arc<RuleGroup>)>;
 
 impl Backfills {
-    /// No jobs yet.
     pub fn new(tools: Arc<Tools>) -> Self {
         Self { tools, turn: Arc::default(), jobs: Mutex::default() }
     }
 
-    /// Begins a job with the rules that are in force.
+    /// Starts a job with the current rule definitions.
     pub async fn begin(&self, wanted: Wanted) -> Result<Arc<Job>, Error> {
         let client = &self.tools.client;
         client.barrier().await?;
@@ -154,12 +144,12 @@ impl Backfills {
         };
         let rules = groups.iter().map(|(_, group)| recording_rules(&group.definition)).sum();
         if rules == 0 {
-            return Err(Error::new(Kind::NotFound, "no recording rule in force is meant"));
+            return Err(Error::new(Kind::NotFound, "no recording rule matches the request"));
         }
         let mut jobs = self.jobs.lock();
         while jobs.tasks.try_join_next().is_some() {}
         if jobs.tasks.len() >= MOST_WAITING {
-            return Err(Error::new(Kind::Limited, format!("{MOST_WAITING} jobs wait already")));
+            return Err(Error::new(Kind::Limited, format!("{MOST_WAITING} backfill jobs are already queued")));
         }
         let id = jobs.known.last_key_value().map_or(1, |(last, _)| last + 1);
         let progress = Progress {
@@ -186,7 +176,7 @@ impl Backfills {
         jobs.known.values().map(|(job, _)| job).filter(|job| job.wanted.tenant == *tenant).cloned().collect()
     }
 
-    /// Stops a job of a tenant; `None` if there is none that is not over.
+    /// Stops a tenant's job. Returns `None` if the job does not exist or has already finished.
     pub fn stop(&self, tenant: &TenantId, id: u64) -> Option<()> {
         let jobs = self.jobs.lock();
         let (job, task) = jobs.known.get(&id).filter(|(job, _)| job.wanted.tenant == *tenant)?;
@@ -232,7 +222,7 @@ fn is_timeout(e: &QueryError) -> bool {
     matches!(e, QueryError::Eval(EvalError::TimedOut))
 }
 
-/// A group on its way through the past.
+/// The backfill of one rule group.
 struct Pass<'a> {
     tools: &'a Tools,
     job: &'a Job,
@@ -241,7 +231,7 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
-    /// Records rule after rule; an error names the one that failed.
+    /// Backfills the rules in order. An error names the rule that failed.
     async fn run(&self) -> Result<(), String> {
         let rules = CompiledRule::of(&self.definition.group, self.tools.parse)?;
         for (rule, written) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none()) {
@@ -274,7 +264,7 @@ impl Pass<'_> {
                     series.into_iter().for_each(|(labels, one)| push(&mut batch, &self.key.tenant, &labels, one));
                     failures = 0;
                 }
-                // Fewer slots may be answered, or all but one.
+                // A shorter range may stay within the query limits, or isolate the one slot that fails.
                 Err(_) if times.len() > 1 => {
                     slots = (slots / 2).max(1);
                     continue;
@@ -303,7 +293,7 @@ impl Pass<'_> {
         });
     }
 
-    /// Answers a query, as soon as that is possible.
+    /// Runs a range query, retrying while the cluster is unavailable.
     async fn query(&self, text: &str, times: StepGrid) -> Result<QueryValue, String> {
         let (tenant, sources) = (self.key.tenant.clone(), self.definition.sources());
         let request = QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Range(times));
@@ -316,7 +306,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Stores samples, as soon as that is possible.
+    /// Stores samples, retrying while the cluster is unavailable.
     async fn store(&self, batch: Batch) -> Result<(), String> {
         while !batch.series.is_empty() {
             match self.tools.writer.ingest.store_computed(&self.key.tenant, &batch).await {

@@ -1,8 +1,9 @@
-//! The alerting group, from any node that has a replica: proposes where it is led, reads what is applied here.
+//! Client of the alerting group for any node with a replica: proposes to the leader and reads the local state.
 //!
-//! *Invariants:* a command that is answered took effect; [`Client::barrier`] has this node's state follow.
+//! *Invariants:* a command that gets a reply has been applied; [`Client::barrier`] waits for the local state to catch
+//! up.
 //!
-//! *Not here:* what commands do (`state`), who leads (`raft`).
+//! *Not here:* the effects of commands (`state`), leader election (`raft`).
 
 use std::time::Duration;
 
@@ -13,18 +14,17 @@ use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::raft::{Group, GroupId, Host};
 
-/// How long a request waits for the replica of a node that starts, and how often it looks.
+/// How long a request waits for the replica on a starting node and, below, the polling interval.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_CHECK: Duration = Duration::from_millis(20);
 
-/// A way to the alerting group; clones share it.
+/// A handle to the alerting group. Clones share its state.
 #[derive(Clone)]
 pub struct Client {
-    /// The groups of this node.
     pub host: Host,
-    /// What its replica has applied.
+    /// The state applied by the local replica.
     pub state: Shared,
-    /// The way to the other nodes.
+    /// Used to reach the other nodes.
     pub meta: meta::Client,
 }
 
@@ -34,7 +34,7 @@ impl Client {
         self.host.group(GroupId::ALERTING)
     }
 
-    /// Waits for a moment until this node knows what rules there are: one that has just started or joined does not.
+    /// Waits briefly for the local replica. A node that has just started or joined does not have one yet.
     pub async fn known(&self) -> Result<(), Error> {
         let began = self.meta.clock.monotonic();
         loop {
@@ -48,19 +48,20 @@ impl Client {
     }
 
     fn way(&self) -> Result<meta::Client, Error> {
-        let why = "this node has no replica of the alerting group yet: a cluster has it once all its nodes are of a release that evaluates rules";
+        let why = "this node has no replica of the alerting group yet: the group is created once all nodes \
+                   run a release that evaluates rules";
         let group = self.group().ok_or_else(|| Error::new(Kind::Unavailable, why))?;
         Ok(meta::Client { group, ..self.meta.clone() })
     }
 
-    /// Proposes a command and gives its answer.
+    /// Proposes a command and returns its reply.
     pub async fn propose<C: Command>(&self, command: &C) -> Result<Result<C::Answer, Refusal>, Error> {
         let reply = self.way()?.propose_entry(command.encode()).await;
         let reply = reply.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        C::answer(&reply).map_err(|e| Error::new(Kind::Internal, format!("read the alerting group's answer: {e}")))
+        C::answer(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode the alerting group's reply: {e}")))
     }
 
-    /// Waits until everything that was answered before now is applied here.
+    /// Waits until the local replica has applied every command acknowledged before this call.
     pub async fn barrier(&self) -> Result<(), Error> {
         let waited = self.way()?.barrier().await;
         waited.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))

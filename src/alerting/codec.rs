@@ -1,6 +1,6 @@
-//! Bytes that commands and snapshots of the alerting group have in common. `format.md` draws them.
+//! Encodings shared by the commands and snapshots of the alerting group. See `format.md`.
 //!
-//! *Not here:* numbers and texts (`ingest::codec`).
+//! *Not here:* integers and strings (`ingest::codec`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ pub(super) fn read_bool(r: &mut Reader<'_>) -> Result<bool, Malformed> {
     }
 }
 
-/// Appends names with their texts.
 pub(super) fn put_texts(out: &mut Vec<u8>, texts: &BTreeMap<String, String>) {
     put_varint(out, texts.len() as u64);
     for (name, text) in texts {

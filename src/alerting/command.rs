@@ -1,9 +1,10 @@
-//! Entries of the alerting group: each command knows its answer.
+//! The commands in the alerting group's log, each with its reply type.
 //!
-//! *Invariants:* the number of a command never changes its meaning. An entry that cannot be read is refused by every replica alike;
-//! one that only later releases know ends the process (`machine`), so whoever leads checks [`is_known`] first.
+//! *Invariants:* a command number never changes its meaning. Every replica rejects a malformed entry in the same way.
+//! An entry from a later release terminates the process (`machine`), so the leader checks [`is_known`] before
+//! proposing.
 //!
-//! *Not here:* what commands do (`state`).
+//! *Not here:* the effects of commands (`state`).
 
 use bytes::Bytes;
 
@@ -16,26 +17,26 @@ use super::state::{Position, Pulse, Refusal, RuleGroup, RuleState, State};
 use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 
-/// Version of entries and answers.
+/// Format version of entries and replies.
 const VERSION: u8 = 1;
 
-/// A command, with what it answers.
+/// A command for the alerting state machine.
 pub trait Command {
-    /// What it answers when it took effect.
+    /// The reply on success.
     type Answer: Answer;
-    /// Its number.
+    /// The command number in the encoded entry.
     const KIND: u8;
-    /// Appends its bytes.
+    /// Appends the encoded payload.
     fn put(&self, out: &mut Vec<u8>);
 
-    /// The entry's bytes.
+    /// Encodes the command as a log entry.
     fn encode(&self) -> Bytes {
         let mut out = vec![VERSION, Self::KIND];
         self.put(&mut out);
         out.into()
     }
 
-    /// Reads the state machine's answer.
+    /// Decodes the state machine's reply.
     fn answer(reply: &[u8]) -> Result<Result<Self::Answer, Refusal>, Malformed> {
         let mut r = Reader::new(reply);
         Ok(match r.byte("answer")? {
@@ -48,11 +49,9 @@ pub trait Command {
     }
 }
 
-/// The answer to a command.
+/// The payload of a successful reply.
 pub trait Answer: Sized {
-    /// Appends its bytes.
     fn put(&self, out: &mut Vec<u8>);
-    /// Reads them.
     fn read(r: &mut Reader<'_>) -> Result<Self, Malformed>;
 }
 
@@ -64,7 +63,7 @@ impl Answer for () {
     }
 }
 
-/// A number of groups.
+/// A number of groups, or the result of an HA election.
 impl Answer for u64 {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, *self);
@@ -75,7 +74,7 @@ impl Answer for u64 {
     }
 }
 
-/// Reads a command and carries it out.
+/// Decodes a command, applies it and returns the encoded reply.
 type Apply = fn(&mut State, u64, &mut Reader<'_>) -> Result<Vec<u8>, Malformed>;
 
 /// All commands by number.
@@ -99,7 +98,7 @@ pub fn is_known(entry: &[u8]) -> bool {
     matches!(entry, [VERSION, kind, ..] if COMMANDS.iter().any(|(known, _)| known == kind))
 }
 
-/// Applies an entry; `None` if only a later release could.
+/// Applies an entry. Returns `None` if the entry needs a later release.
 pub(super) fn apply(state: &mut State, index: u64, entry: &[u8]) -> Option<Bytes> {
     let mut r = Reader::new(entry);
     let known = is_known(entry).then(|| Some((r.byte("version").ok()?, r.byte("command").ok()?))).flatten()?;
@@ -130,11 +129,10 @@ pub(super) fn reply<A: Answer>(outcome: Result<A, Refusal>) -> Vec<u8> {
 /// Replaces the groups of all rule files.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SetFiles {
-    /// Whose files they are.
+    /// The node that read the files.
     pub node: NodeId,
-    /// Of what they say.
+    /// Hash of the groups in the files.
     pub digest: u128,
-    /// The groups.
     pub groups: Vec<(GroupKey, Definition)>,
 }
 
@@ -168,9 +166,7 @@ impl SetFiles {
 /// Adds a group of the configuration API, or replaces it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SetGroup {
-    /// Its name.
     pub key: GroupKey,
-    /// What it does.
     pub definition: Definition,
 }
 
@@ -192,8 +188,8 @@ impl SetGroup {
     }
 }
 
-/// As [`SetGroup`]. Alerting rules that are new in the group begin with the alerts that equal rules have in other groups of the tenant:
-/// tools rename a group by setting it under its new name before they remove the old one.
+/// Like [`SetGroup`], but new alerting rules inherit the alerts of identical rules in the tenant's other groups. Tools
+/// rename a group by creating it under the new name before deleting the old one.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdoptGroup(pub SetGroup);
 
@@ -216,14 +212,13 @@ impl AdoptGroup {
     }
 }
 
-/// Removes a group of the configuration API, or all of a namespace, or all of a tenant.
+/// Deletes configuration API groups: one group, a whole namespace, or all groups of a tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteGroups {
-    /// Whose groups.
     pub tenant: TenantId,
-    /// Of this namespace only.
+    /// Restricts the deletion to this namespace.
     pub namespace: Option<String>,
-    /// Only this one.
+    /// Restricts the deletion to groups with this name.
     pub name: Option<String>,
 }
 
@@ -257,16 +252,15 @@ impl DeleteGroups {
     }
 }
 
-/// A node's sign of life.
+/// Records a pulse, which shows that a node is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Beat {
-    /// The node.
     pub node: NodeId,
-    /// Its wall clock, milliseconds.
+    /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
-    /// The cluster's time, as it knows it.
+    /// The node's estimate of cluster time.
     pub now_ms: i64,
-    /// Since when all shards have answered it.
+    /// The time since which all shards have been available to the node.
     pub whole_since_ms: i64,
 }
 
@@ -292,12 +286,11 @@ impl Beat {
     }
 }
 
-/// Says that a node has been silent since a pulse: unless another one came, it owns nothing any more.
+/// Removes a node from the possible owners, unless it has sent another pulse since `last_pulse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StrikeOff {
-    /// The node.
     pub node: NodeId,
-    /// The entry of its last pulse.
+    /// Log index of the node's last pulse.
     pub last: u64,
 }
 
@@ -321,14 +314,13 @@ impl StrikeOff {
     }
 }
 
-/// What a decision builds on.
+/// The group state that a decision was computed from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Base {
-    /// The group.
     pub key: GroupKey,
-    /// The version of its definition.
+    /// Version of the group's definition.
     pub version: u64,
-    /// The last decision.
+    /// Position of the previous decision.
     pub position: Option<Position>,
 }
 
@@ -351,12 +343,12 @@ impl Base {
 pub struct Decide {
     pub(super) base: Base,
     pub(super) at: Position,
-    /// The rules of the step, as the difference from the state that they were computed from.
+    /// The new states of the step's rules, delta-encoded against the base state.
     pub(super) rules: Vec<u8>,
 }
 
 impl Decide {
-    /// The results of a step of `group`, which `base` names.
+    /// Encodes the results of a step. `base` must identify `group`.
     pub fn new(base: Base, group: &RuleGroup, at: Position, rules: &[RuleState]) -> Self {
         let mut out = Vec::new();
         let before = &group.rules[group.definition.step(at.step)];
@@ -364,7 +356,7 @@ impl Decide {
         Self { base, at, rules: out }
     }
 
-    /// What the results take in the log.
+    /// Encoded size of the results.
     pub fn bytes(&self) -> usize {
         self.rules.len()
     }
@@ -374,7 +366,7 @@ impl Decide {
         Self::take(state, &base, at, r)
     }
 
-    /// Takes results, the rest of `r`, if nothing else was decided since `base`.
+    /// Applies the results in the rest of `r`, unless the group has changed since `base`.
     pub(super) fn take(state: &mut State, base: &Base, at: Position, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
         let group = match state.deciding(&base.key, base.version, base.position) {
             Ok(group) => group,
@@ -398,12 +390,11 @@ impl Command for Decide {
     }
 }
 
-/// Leaves slots of a group out.
+/// Skips slots of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skip {
-    /// What it builds on.
     pub base: Base,
-    /// The last slot that is left out.
+    /// The last slot to skip.
     pub to: i64,
 }
 
@@ -425,12 +416,10 @@ impl Skip {
     }
 }
 
-/// Says who was told of alerts of a group.
+/// Records a notification attempt in a group's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The group.
     pub key: GroupKey,
-    /// Who, and of what.
     pub told: Told,
 }
 

@@ -1,7 +1,8 @@
-//! Groups of rules as the cluster agreed on them.
+//! Replicated definitions of rule groups.
 //!
-//! *Invariants:* a definition says all that evaluations depend on: defaults of the configuration are filled in by the node that
-//! proposes it, so that nodes with other settings evaluate it alike. So are its steps: later releases may cut them elsewhere.
+//! *Invariants:* a definition contains everything that evaluation depends on. The proposing node fills in configuration
+//! defaults, so nodes with different settings evaluate it identically. It also fixes the step boundaries, which a later
+//! release might compute differently.
 //!
 //! *Not here:* the state of groups (`state`), reading files (`source`).
 
@@ -19,49 +20,45 @@ use crate::rules::schedule::{Grid, steps};
 /// Where a group comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Origin {
-    /// A rule file of the nodes.
     File,
     /// The configuration API.
     Api,
 }
 
-/// Names a group in the whole cluster.
+/// Identifies a rule group across the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupKey {
-    /// Whose samples it reads and writes.
+    /// The tenant whose samples the group reads and writes.
     pub tenant: TenantId,
-    /// Where it comes from.
     pub origin: Origin,
-    /// Its file, or the namespace of the API.
+    /// The path of the rule file, or the API namespace.
     pub namespace: String,
-    /// Its name there.
+    /// Unique within the namespace.
     pub name: String,
 }
 
-/// What a group of rules does.
+/// A rule group with its defaults and steps resolved.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Definition {
     /// The group as it was written.
     pub group: Group,
-    /// From one slot to the next, milliseconds.
+    /// Time between slots, in milliseconds.
     pub interval_ms: i64,
-    /// How far in the past queries look and results are, milliseconds.
+    /// Subtracted from the slot to get the query time and sample timestamp, in milliseconds.
     pub query_offset_ms: i64,
-    /// Where each step ends, as the number of rules before that.
+    /// The exclusive end of each step, as an index into the rules.
     pub steps: Vec<u32>,
 }
 
-/// Defaults of the configuration.
+/// Configured defaults for groups that set no interval or query offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Defaults {
-    /// For groups without an interval, milliseconds.
     pub interval_ms: i64,
-    /// For groups without an offset, milliseconds.
     pub query_offset_ms: i64,
 }
 
 impl GroupKey {
-    /// The times at which the group is evaluated. Groups of files have the grid that Prometheus gives them.
+    /// The group's evaluation times. A group from a rule file has the same grid as in Prometheus.
     pub fn grid(&self, definition: &Definition) -> Grid {
         match (definition.group.is_aligned, self.origin) {
             (true, _) => Grid::aligned(definition.interval_ms),
@@ -73,7 +70,7 @@ impl GroupKey {
         }
     }
 
-    /// The group as metrics name it.
+    /// The value of the `rule_group` metric label.
     pub fn label(&self) -> String {
         format!("{};{}", self.namespace, self.name)
     }
@@ -100,7 +97,7 @@ impl GroupKey {
 }
 
 impl Definition {
-    /// A group with what it leaves to the configuration. An error says which rule cannot be evaluated.
+    /// Resolves defaults and steps. An error names the rule that cannot be evaluated.
     pub fn new(group: Group, defaults: Defaults, options: ParseOptions) -> Result<Self, String> {
         if let Some(why) = group.source_tenants.iter().find_map(|tenant| TenantId::new(tenant).err()) {
             return Err(format!("group {}: source_tenants: {why}", group.name));
@@ -114,26 +111,25 @@ impl Definition {
         })
     }
 
-    /// Whose samples the rules read, if not those of their tenant.
+    /// The source tenants of the rules. Empty if they read only their own tenant.
     pub fn sources(&self) -> Vec<TenantId> {
-        // Names that are none are refused when the group is read.
+        // `Definition::new` has already rejected invalid names.
         let mut sources: Vec<TenantId> =
             self.group.source_tenants.iter().filter_map(|tenant| TenantId::new(tenant).ok()).collect();
-        // A series that is read twice would be two with equal labels.
+        // Reading a tenant twice would produce series with duplicate labels.
         sources.sort_unstable();
         sources.dedup();
         sources
     }
 
-    /// The rules of a step.
+    /// The indices of the rules in a step.
     pub fn step(&self, step: u32) -> Range<usize> {
         let end = |step: usize| self.steps.get(step).map(|end| *end as usize);
         let begin = (step as usize).checked_sub(1).map_or(Some(0), end).unwrap_or(self.group.rules.len());
-        // Of a step that there is not nothing is a rule.
+        // A step that does not exist has no rules.
         begin..end(step as usize).unwrap_or(begin)
     }
 
-    /// The number of the last step.
     pub fn last_step(&self) -> u32 {
         (self.steps.len() as u32).saturating_sub(1)
     }
@@ -221,7 +217,7 @@ fn read_rule(r: &mut Reader<'_>) -> Result<Rule, Malformed> {
     Ok(Rule { kind, expr: r.str("query")?.to_owned(), labels: read_texts(r)? })
 }
 
-/// The labels of a rule with those of its group.
+/// Merges the labels of a rule over those of its group.
 pub fn labels_of(group: &Group, rule: &Rule) -> BTreeMap<String, String> {
     let mut labels = group.labels.clone();
     labels.extend(rule.labels.clone());

@@ -1,10 +1,9 @@
-//! Bytes of what is known of a rule, as the difference from what was known before: series that go on are named by their place, so
-//! that their labels travel once.
+//! Delta encoding of rule state. Series in the previous state are referenced by index, so their labels are sent once.
 //!
-//! *Invariants:* read over the state that it was written over, the result is the one that was written. A snapshot is a difference
-//! from nothing.
+//! *Invariants:* decoding against the base state used for encoding restores the encoded state. Snapshots use an empty
+//! base.
 //!
-//! *Not here:* whether the state is the same (`state`).
+//! *Not here:* checking that the base is the same (`state`).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,11 +13,11 @@ use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertTimes;
 
-/// Places of labels in a list that both sides know.
+/// The label sets of the base state, in an order that encoder and decoder share.
 struct Places<'a> {
     known: Vec<&'a Labels>,
     at: HashMap<&'a Labels, usize>,
-    /// The place after the last one named: mostly the next one to be named.
+    /// The index after the last one referenced, which is usually referenced next.
     next: usize,
 }
 
@@ -28,14 +27,14 @@ impl<'a> Places<'a> {
         Self { at: HashMap::new(), known, next: 0 }
     }
 
-    /// For writing.
+    /// Also builds the reverse index that encoding needs.
     fn indexed(known: impl Iterator<Item = &'a Labels>) -> Self {
         let mut places = Self::of(known);
         places.at = places.known.iter().enumerate().map(|(at, labels)| (*labels, at)).collect();
         places
     }
 
-    /// Writes 0 and the labels, or one more than the distance from the next place.
+    /// Writes 0 followed by the labels if they are new, otherwise 1 + the zigzag distance from `next`.
     fn put(&mut self, out: &mut Vec<u8>, labels: &Labels) {
         let Some(at) = self.at.get(labels) else {
             out.push(0);
@@ -56,7 +55,7 @@ impl<'a> Places<'a> {
     }
 }
 
-/// Appends a rule.
+/// Appends `rule` as a delta against `before`.
 pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) {
     put_time(out, rule.evaluated_at);
     put_varint(out, rule.took_us);
@@ -89,7 +88,7 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
     }
 }
 
-/// Reads what [`put_rule`] wrote over the same state.
+/// Decodes the output of [`put_rule`], given the same `before`.
 pub(super) fn read_rule(r: &mut Reader<'_>, before: &RuleState) -> Result<RuleState, Malformed> {
     let (evaluated_at, took_us) = (read_time(r)?, r.varint("microseconds")?);
     let error = read_bool(r)?.then(|| r.str("error").map(str::to_owned)).transpose()?;
@@ -112,7 +111,7 @@ pub(super) fn read_rule(r: &mut Reader<'_>, before: &RuleState) -> Result<RuleSt
     Ok(RuleState { evaluated_at, took_us, error, written_t, series, alerts, ended })
 }
 
-/// Appends a time that may be missing.
+/// Appends an optional timestamp.
 pub(super) fn put_time(out: &mut Vec<u8>, t: Option<i64>) {
     put_bool(out, t.is_some());
     t.into_iter().for_each(|t| put_zigzag(out, t));

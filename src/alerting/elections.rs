@@ -1,9 +1,9 @@
-//! Which of several replicas of a sender counts: decided in the alerting group, so that all nodes agree and a restart forgets nothing.
+//! Elects the active replica of each HA pair in the alerting group, so all nodes agree and elections survive restarts.
 //!
-//! *Invariants:* a replica stays elected while it sends samples; another one takes over once nothing was heard of it for
-//! [`FAILOVER_MS`]. While the group has no leader the last election holds.
+//! *Invariants:* a replica stays elected while it sends samples. Another replica takes over after [`FAILOVER_MS`]
+//! without any. While the group has no leader, the last election stands.
 //!
-//! *Not here:* what is dropped (`ingest::pairs`).
+//! *Not here:* dropping the samples of other replicas (`ingest::pairs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,35 +23,33 @@ use crate::ingest::pairs::{Elections, Replica};
 use crate::meta::protocol;
 use crate::model::TenantId;
 
-/// How long nothing must have been heard of an elected replica before another one takes its place, milliseconds.
+/// Another replica can take over once the elected one has not been seen for this long.
 pub const FAILOVER_MS: i64 = 30_000;
-/// How often it is noted that a replica was heard, milliseconds.
+/// How often the elected replica's last-seen time is updated.
 const NOTE_MS: i64 = 10_000;
-/// A cluster that was silent for so long is forgotten when another one of its tenant is heard, milliseconds.
+/// An HA cluster that has been idle for this long is removed when its tenant adds a new cluster.
 const FORGOTTEN_MS: i64 = 24 * 3_600_000;
 
-/// A cluster of replicas: whose, and its name.
+/// The tenant and name of an HA cluster.
 pub type SenderCluster = (TenantId, String);
 
-/// The replica of a cluster that counts.
+/// The replica whose samples are accepted for an HA cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Elected {
-    /// Its name.
     pub replica: String,
-    /// Since when, milliseconds.
+    /// When the replica was elected.
     pub since_ms: i64,
-    /// When it was last noted that it sent samples, milliseconds.
+    /// The last recorded time at which it sent samples.
     pub heard_ms: i64,
 }
 
-/// Says that a replica was heard; the answer is 1 if it is elected.
+/// Records that a replica sent samples. The reply is 1 if the replica is elected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hear {
-    /// Who.
     pub replica: Replica,
-    /// When, by the cluster's time, milliseconds.
+    /// When the samples arrived, in cluster time.
     pub heard_ms: i64,
-    /// How many clusters its tenant may have.
+    /// The tenant's limit on HA clusters.
     pub most: u64,
 }
 
@@ -78,14 +76,14 @@ impl Hear {
 }
 
 impl State {
-    /// Notes that a replica was heard; whether it is elected.
+    /// Records that a replica sent samples, and returns whether it is elected.
     fn hear(&mut self, replica: Replica, heard_ms: i64, most: u64) -> Result<bool, Refusal> {
         let Replica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
         let elected = Elected { replica: name, since_ms: heard_ms, heard_ms };
         if let Some(now) = self.elected.get_mut(&key) {
             if now.replica == elected.replica {
-                // Nodes differ by little; further back is a clock that was set right.
+                // A small step back is skew between nodes and is ignored; a large one is a clock correction.
                 let is_late = now.heard_ms > heard_ms && !is_apart(now.heard_ms, heard_ms, FAILOVER_MS);
                 now.heard_ms = if is_late { now.heard_ms } else { heard_ms };
             } else if is_apart(now.heard_ms, heard_ms, FAILOVER_MS) {
@@ -101,8 +99,7 @@ impl State {
         self.elected.retain(|cluster, one| !is_old(cluster, one));
         let count = self.elected.keys().filter(|(tenant, _)| *tenant == key.0).count() as u64;
         if count >= most {
-            let why =
-                format!("the tenant has {count} clusters of replicas, the limit is {most} (limits.ha_max_clusters)");
+            let why = format!("the tenant has {count} HA clusters, the limit is {most} (limits.ha_max_clusters)");
             return Err(Refusal::Invalid(why));
         }
         self.elected.insert(key, elected);
@@ -110,12 +107,13 @@ impl State {
     }
 }
 
-/// Whether two times are so far apart, whichever is first: a clock that was wrong must not keep a silent replica elected.
+/// Whether two times differ by at least `ms` in either direction. A timestamp from a wrong clock must not keep an idle
+/// replica elected.
 fn is_apart(a: i64, b: i64, ms: i64) -> bool {
     a.abs_diff(b) >= ms.unsigned_abs()
 }
 
-/// Labels of what is known by cluster.
+/// Labels of the elected-replica metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(super) struct OfCluster {
     tenant: String,
@@ -123,18 +121,17 @@ pub(super) struct OfCluster {
     replica: String,
 }
 
-/// Asks the alerting group, and this node's replica of it where that is enough.
+/// The HA tracker. Decides from the local state where possible, and proposes to the alerting group otherwise.
 pub struct ReplicaElections {
     client: Client,
     metrics: Metrics,
-    /// Whom the metrics show.
+    /// The replica currently exported in the metrics, per cluster.
     shown: Mutex<BTreeMap<SenderCluster, String>>,
-    /// Clusters of which it is being noted that they were heard.
+    /// Clusters with a last-seen update in flight.
     noting: Arc<Mutex<BTreeSet<SenderCluster>>>,
 }
 
 impl ReplicaElections {
-    /// Elections in the group of `client`.
     pub fn new(client: Client, metrics: Metrics) -> Self {
         Self { client, metrics, shown: Mutex::default(), noting: Arc::default() }
     }
@@ -156,12 +153,12 @@ impl ReplicaElections {
         }
     }
 
-    /// Notes that the elected replica was heard, without holding up its samples.
+    /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
     fn note(&self, key: SenderCluster, hear: Hear) {
         let (client, noting) = (self.client.clone(), Arc::clone(&self.noting));
         tokio::spawn(async move {
             if let Err(e) = client.propose(&hear).await {
-                tracing::debug!(cluster = key.1, error = %e, "it is not noted that a replica was heard");
+                tracing::debug!(cluster = key.1, error = %e, "cannot update the last-seen time of an HA replica");
             }
             noting.lock().remove(&key);
         });
@@ -173,19 +170,19 @@ impl ReplicaElections {
         }
         self.client.known().await?;
         if self.client.meta.views.current().protocol_level() < protocol::ELECTIONS {
-            let why = "replicas are elected once all nodes are of a release that does so: upgrade the others";
+            let why = "some nodes run a release without the HA tracker: upgrade them";
             return Err(Error::new(Kind::Unavailable, why));
         }
         let answer = self.client.propose(&hear).await?;
         let is_elected = answer.map_err(|refusal| Error::new(Kind::Invalid, refusal.to_string()))? == 1;
         if is_elected {
             let Replica { tenant, cluster, name } = &hear.replica;
-            tracing::info!(%tenant, cluster, replica = name, "this replica's samples are stored now");
+            tracing::info!(%tenant, cluster, replica = name, "elected an HA replica");
         }
         Ok(is_elected)
     }
 
-    /// Shows who is elected, as far as its samples come to this node.
+    /// Exports the elected replica of a cluster that sends samples to this node.
     fn show(&self, replica: &Replica) {
         let state = self.client.state.read();
         let Some(one) = state.elected.get(&(replica.tenant.clone(), replica.cluster.clone())) else { return };
@@ -228,10 +225,10 @@ mod tests {
         let heard = [("a", 0), ("b", 1), ("a", 20), ("b", 49), ("b", 50), ("a", 51), ("a", 79), ("b", 70), ("a", 100)];
         let elected = heard.map(|(name, s)| hear("t", "c", name, s).unwrap());
         assert_eq!(elected, [true, false, true, false, true, false, false, true, true]);
-        // A clock that was an hour ahead keeps nobody out once it is right.
+        // A clock that was an hour ahead does not block failover once it is corrected.
         let heard = [("a", 3700), ("a", 105), ("b", 106), ("b", 135)].map(|(name, s)| hear("t", "c", name, s).unwrap());
         assert_eq!(heard, [true, true, false, true]);
-        // Each tenant has clusters of its own, and forgets those that are gone.
+        // Clusters are counted per tenant, and idle ones expire.
         assert_eq!([hear("t", "d", "b", 136), hear("u", "c", "b", 136)], [Ok(true), Ok(true)]);
         assert!(matches!(hear("t", "e", "a", 137), Err(Refusal::Invalid(_))));
         assert_eq!(hear("t", "e", "a", 86_600), Ok(true));

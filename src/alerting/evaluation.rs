@@ -1,9 +1,9 @@
-//! Computes what a step would be decided as: asks the queries of its rules, and derives series and alerts from the results.
+//! Evaluates a step: runs the queries of its rules and derives series and alerts from the results.
 //!
-//! *Invariants:* all results of a step come from this one evaluation. If something cannot be read now the step has no results at all, and
-//! is evaluated anew. A series that a rule of the step gives is ended by none of the others.
+//! *Invariants:* all results of a step come from one evaluation. If any data is temporarily unavailable, the whole step
+//! fails and is retried. A series produced by one rule of the step is never marked stale by another.
 //!
-//! *Not here:* deciding (`state`), queries (`query`).
+//! *Not here:* applying decisions (`state`), query execution (`query`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -29,19 +29,18 @@ use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, Surround
 use crate::rules::result::{Element, answer_of, elements};
 use crate::rules::template::{Answer, Answers, Needs};
 
-/// Batches of queries of a step that are evaluated at the same time.
+/// Maximum number of a step's query batches that run concurrently.
 const AT_ONCE: usize = 4;
-/// How long the queries of a batch may take together, by what they took last, microseconds.
+/// Time budget of a batch, estimated from the previous durations of its queries.
 const BATCH_US: u64 = 20_000;
-/// The same where all of them read what the first one has read: most of their time was that.
+/// The budget for adding a query whose selectors the batch already reads: reading dominated its previous duration.
 const SHARED_US: u64 = 1_000_000;
 
-/// Answers the queries of rules.
+/// Runs the queries of rules.
 pub trait Ask: Send + Sync {
-    /// Answers a query.
     fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
 
-    /// Answers queries in their order; `None` for each that has to be asked alone.
+    /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
     fn batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<Timed>>>;
 }
 
@@ -55,31 +54,28 @@ impl Ask for Queries {
     }
 }
 
-/// Evaluates rules.
 pub struct Evaluator {
-    /// Answers their queries.
     pub ask: Arc<dyn Ask>,
-    /// What templates know.
     pub around: Surroundings,
-    /// For how long evaluations take.
+    /// Measures evaluation durations.
     pub clock: Arc<dyn Clock>,
-    /// What templates asked lately.
     pub answers: TemplateAnswers,
 }
 
-/// A rule at a slot.
+/// One rule's evaluation at one slot.
 struct Turn<'a> {
     tenant: &'a TenantId,
     group: &'a RuleGroup,
     number: usize,
     rule: &'a CompiledRule,
     slot: i64,
-    /// The answer to its query, if that was asked with others.
+    /// The query result, if the query ran in a batch.
     answer: Option<Timed>,
 }
 
 impl Turn<'_> {
-    /// Adds active alerts to those that are `there`. The time of a pending one does not count: it is not known to be there.
+    /// Treats all active alerts as present. A pending alert that the query did not return makes no progress towards
+    /// `for`, because its condition is unconfirmed.
     fn hold_unseen(&self, times: &mut Alerts, there: &mut BTreeSet<Labels>) {
         let last = self.group.rules[self.number].evaluated_at.max(self.group.jump.map(|jump| jump.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
@@ -91,7 +87,7 @@ impl Turn<'_> {
 }
 
 impl Evaluator {
-    /// The rules of a step after its evaluation; an error if it has to be evaluated anew.
+    /// Evaluates a step and returns the new states of its rules. On error the step must be retried.
     pub async fn step(
         &self,
         key: &GroupKey,
@@ -108,7 +104,7 @@ impl Evaluator {
         Ok(states)
     }
 
-    /// Some rules of a step after its evaluation.
+    /// Evaluates one batch of a step's rules.
     async fn batch(
         &self,
         tenant: &TenantId,
@@ -155,12 +151,12 @@ impl Evaluator {
         let took_us = (asked + self.clock.monotonic().saturating_sub(began)).as_micros() as u64;
         let evaluated = RuleState { evaluated_at: Some(turn.slot), took_us, ..RuleState::default() };
         Ok(match outcome {
-            // Times of samples only grow: after a change of the offset some slots give none.
+            // Sample timestamps must increase, so some slots produce none after the query offset grows.
             Ok((_, alerts)) if before.written_t >= Some(t) => {
                 RuleState { alerts, written_t: before.written_t, series: before.series.clone(), ..evaluated }
             }
             Ok((series, alerts)) => RuleState { series, alerts, written_t: Some(t), ..evaluated },
-            // Its series go on: it is not known that they ended.
+            // Keep the rule's series: a failed evaluation does not show that they ended.
             Err(why) => {
                 let is_limit = why.starts_with("exceeded limit") && turn.rule.alert.is_some();
                 let mut alerts = turn.group.alerts_before(turn.number).into_owned();
@@ -173,7 +169,7 @@ impl Evaluator {
         })
     }
 
-    /// The alerts of a rule after its evaluation.
+    /// Computes the new alerts of a rule from its query results.
     async fn alerts(
         &self,
         turn: &Turn<'_>,
@@ -198,7 +194,7 @@ impl Evaluator {
             let (result, value) = match (found.remove(&labels), before.get(&labels)) {
                 (Some(found), _) => (found.labels, found.value),
                 (None, Some(before)) => (before.result.clone(), before.value.clone()),
-                // No alert is there that neither was nor is found.
+                // Unreachable: every alert is in the previous state or in the results.
                 (None, None) => return None,
             };
             Some((labels, Alert { times, result, value }))
@@ -206,7 +202,7 @@ impl Evaluator {
         Ok(Ok(times.into_iter().filter_map(state).collect()))
     }
 
-    /// The alerts of these results, their templates expanded.
+    /// Builds an alert from each result by expanding the rule's templates.
     async fn present(
         &self,
         turn: &Turn<'_>,
@@ -225,7 +221,7 @@ impl Evaluator {
         }
     }
 
-    /// The answer to a query of a template. It is of the slot, whatever offset the rule's own query has, as in Prometheus.
+    /// Runs a template query. As in Prometheus, it runs at the slot and ignores the rule's query offset.
     async fn answer(&self, tenant: &TenantId, definition: &Definition, query: &str, t: i64) -> Result<Answer, Error> {
         let mut sources = definition.sources();
         if sources.is_empty() {
@@ -240,7 +236,7 @@ impl Evaluator {
         Ok(answer)
     }
 
-    /// The labels and annotations of an alert at a slot. If it is absent there they are those of when it was last present.
+    /// Expands an alert's labels and annotations at a slot or, if it is absent there, at the last slot it was present.
     pub async fn describe(
         &self,
         tenant: &TenantId,
@@ -248,7 +244,7 @@ impl Evaluator {
         rule: &CompiledRule,
         (alert, slot): (&Alert, i64),
     ) -> Result<PresentAlert, Error> {
-        let none = || Error::new(Kind::Internal, "BUG: an alert of a recording rule");
+        let none = || Error::new(Kind::Internal, "BUG: a recording rule has an alert");
         let compiled = rule.alert.as_ref().ok_or_else(none)?;
         let result = [Element { labels: alert.result.clone(), value: alert.value.clone() }];
         let slot = last_present(&alert.times, compiled.timing, slot, definition.interval_ms);
@@ -265,7 +261,7 @@ impl Evaluator {
         }
     }
 
-    /// Answers a query, or says why it has no answer; an error if it may have one later.
+    /// Runs an instant query. The inner error is permanent; the outer error is transient and worth a retry.
     async fn query(
         &self,
         tenant: &TenantId,
@@ -277,7 +273,7 @@ impl Evaluator {
         let request = QueryRequest::of_rule(tenant, sources, text, Times::Instant(t));
         match self.ask.one(request).await {
             Ok(value) => Ok(Ok(value)),
-            // It would take too long the next time, too, and hold up its group for ever.
+            // A retry would time out too, and block the group for ever.
             Err(e @ QueryError::Eval(EvalError::TimedOut)) => Ok(Err(e.to_string())),
             Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Cancelled) => {
                 Err(Error::new(e.kind(), e.to_string()))
@@ -287,11 +283,11 @@ impl Evaluator {
     }
 }
 
-/// Resolves what fires and forgets what is pending: a rule with too many alerts has none. In Prometheus they are not sent any more, and
-/// Alertmanagers take them for resolved after some minutes.
+/// Resolves firing alerts and drops pending ones, for a rule that exceeds its limit. Prometheus instead stops sending
+/// them, and Alertmanager resolves them after a few minutes.
 fn end_all(alerts: &mut BTreeMap<Labels, Alert>, slot: i64) {
     let mut times: Alerts = alerts.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
-    // Without a limit it does not fail.
+    // `advance` cannot fail without a limit.
     let _ = advance(&mut times, &BTreeSet::new(), slot, AlertTiming { hold_ms: 0, keep_firing_ms: 0, limit: 0 });
     alerts.retain(|labels, alert| times.get(labels).map(|times| alert.times = *times).is_some());
 }
@@ -301,21 +297,21 @@ fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms:
     let kept_ms = (timing.keep_firing_ms + interval_ms - 1) / interval_ms * interval_ms;
     match (times.kept_since, times.resolved_at) {
         (Some(since), _) => since - interval_ms,
-        // One whose rule was taken away was present until then.
+        // An alert resolved after `slot` lost its rule, and was present until then.
         (None, Some(at)) if at >= times.active_at && at <= slot => at - kept_ms - interval_ms,
         _ => slot,
     }
 }
 
-/// Rules whose queries are asked together.
+/// Rules whose queries run together.
 struct RuleBatch {
     rules: Range<usize>,
     took_us: u64,
     reads: HashSet<u64>,
 }
 
-/// The rules of a step in batches. A rule that takes long is only asked with others that have read what it reads, and one whose time is
-/// not known is alone.
+/// Splits a step into batches. A slow rule only joins a batch that already reads all its selectors. A rule that has
+/// never been evaluated runs alone.
 fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Range<usize>> {
     let mut batches: Vec<RuleBatch> = Vec::new();
     for number in step {
@@ -334,7 +330,7 @@ fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> 
     batches.into_iter().map(|batch| batch.rules).collect()
 }
 
-/// The names of the series that a rule has after its evaluation.
+/// The label sets of the series that a rule produces in `state`.
 fn series_of(group: &RuleGroup, number: usize, rule: &CompiledRule, state: &RuleState) -> Vec<Labels> {
     match &rule.alert {
         None => state.series.iter().map(|(labels, _)| labels.clone()).collect(),
@@ -345,7 +341,7 @@ fn series_of(group: &RuleGroup, number: usize, rule: &CompiledRule, state: &Rule
     }
 }
 
-/// Notes which series end: those that no rule of the step gives any more.
+/// Fills in `ended` with the series that no rule of the step produces any more.
 fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: Position, states: &mut [RuleState]) {
     let range = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);
@@ -356,7 +352,7 @@ fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: Position, states: &
     let mut leaving = if at.step == 0 { group.leaving.clone() } else { Vec::new() };
     for (number, state) in range.zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none()) {
         let before = group.samples_of(number).into_iter().map(|(labels, _)| labels);
-        // Of two rules that gave it the first one ends it.
+        // If two rules produced a series, only the first marks it stale.
         state.ended = before.chain(leaving.drain(..)).filter(|labels| given.insert(labels.clone())).collect();
     }
 }
@@ -384,8 +380,8 @@ mod tests {
         assert_eq!(at(0, None, None), 200_000);
         assert_eq!([at(0, None, Some(150_000)), at(0, None, Some(200_000))], [140_000, 190_000]);
         assert_eq!([at(25_000, Some(170_000), None), at(25_000, None, Some(200_000))], [160_000; 2]);
-        assert_eq!(at(25_000, None, Some(203_000)), 200_000, "its rule was taken away");
-        assert_eq!(at(0, None, Some(90_000)), 200_000, "it is there again");
+        assert_eq!(at(25_000, None, Some(203_000)), 200_000, "the rule was removed");
+        assert_eq!(at(0, None, Some(90_000)), 200_000, "the alert is present again");
     }
 
     #[test]
@@ -403,13 +399,13 @@ mod tests {
         assert_eq!((times.state(), times.resolved_at), (AlertState::Inactive, Some(3000)));
     }
 
-    /// Answers each query with one series, or with nothing.
+    /// Returns one series for every query if `true`, otherwise an empty result.
     struct Found(bool);
 
     impl Ask for Found {
         fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
             let (Times::Instant(t), labels) = (request.times, Labels::from_pairs([("i", "a")])) else {
-                panic!("a range")
+                panic!("expected an instant query")
             };
             let one = InstantSample { labels, t, sample: Sample::Float(1.0) };
             std::future::ready(Ok(QueryValue::Vector(self.0.then_some(one).into_iter().collect()))).boxed()
@@ -420,7 +416,7 @@ mod tests {
         }
     }
 
-    /// What an alert with `for: 10m` is after each minute: present in those marked `+`; those marked `_` are left out.
+    /// The state of a `for: 10m` alert after each minute. In `minutes`, `+` means present and `_` means skipped.
     async fn states_of(minutes: &str) -> String {
         let text = "{name: g, interval: 1m, rules: [{alert: A, expr: up == 0, for: 10m}]}";
         let group = read_group(text, FileOptions::default()).unwrap();
@@ -476,7 +472,7 @@ mod tests {
         assert_eq!(states_of("++++++++++++").await, "ppppppppppFF");
         assert_eq!(states_of("+++++____________________+++++++").await, "ppppppppppFF");
         assert_eq!(states_of("+++___+++++++++").await, "ppppppppppFF");
-        // Senders catch up: it does not end, nor does it grow older while it is not found.
+        // While senders catch up, an absent alert neither ends nor progresses towards firing.
         assert_eq!(states_of("+++++____________________-----++++++-").await, "pppppppppppppppFi");
         assert_eq!(states_of("+++++____________________--------").await, "pppppppppp...");
     }
@@ -484,7 +480,7 @@ mod tests {
     #[test]
     fn queries_are_asked_together_that_are_short_or_read_the_same() {
         let (short, long) = (BATCH_US / 4, 3 * BATCH_US);
-        // The query, and what it took last.
+        // Each rule is a query and its previous duration.
         let all = |rules: &[(&str, u64)]| {
             let rule = |(n, (expr, ..)): (usize, &(&str, u64))| format!("{{record: r{n}, expr: '{expr}'}}");
             let text = rules.iter().enumerate().map(rule).collect::<Vec<_>>().join(", ");

@@ -1,8 +1,9 @@
-//! What happened to the alerts of a group of rules: when they changed, and who was told.
+//! The event log of a rule group: alert state changes and notification attempts.
 //!
-//! *Invariants:* the newest [`KEPT`] events are kept, oldest first. Changes follow from decisions; who was told is what owners say.
+//! *Invariants:* the newest [`MAX_EVENTS`] events are kept, oldest first. State changes are derived from decisions;
+//! notification attempts are reported by owners.
 //!
-//! *Not here:* showing it (`api::http::alert_log`).
+//! *Not here:* serving the log (`api::http::alert_log`).
 
 use std::collections::VecDeque;
 
@@ -15,32 +16,30 @@ use crate::rules::alert::AlertState;
 /// How many events a group keeps.
 const KEPT: usize = 256;
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// An alert is something else from a slot on.
+    /// An alert changed state.
     Changed {
-        /// The slot, milliseconds.
+        /// The slot, in milliseconds.
         at: i64,
-        /// The alert.
         labels: Labels,
-        /// What it is.
+        /// The new state.
         state: AlertState,
     },
-    /// An Alertmanager was told of alerts, or could not be.
+    /// Alerts were sent to an Alertmanager, successfully or not.
     Told(Told),
 }
 
-/// What an Alertmanager was told.
+/// An attempt to send alerts to an Alertmanager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// When, milliseconds.
+    /// Time of the attempt, in milliseconds.
     pub at: i64,
-    /// Its address.
+    /// The Alertmanager's URL.
     pub alertmanager: String,
-    /// Of how many alerts that had changed.
+    /// Number of alerts in the request that had changed.
     pub alerts: u64,
-    /// Why they did not arrive.
+    /// `None` if the attempt succeeded.
     pub error: Option<String>,
 }
 
@@ -64,7 +63,7 @@ impl Told {
 pub struct Log(VecDeque<Event>);
 
 impl Log {
-    /// All of them, oldest first.
+    /// Iterates over the events, oldest first.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
         self.0.iter()
     }
@@ -76,7 +75,7 @@ impl Log {
         self.0.push_back(event);
     }
 
-    /// Notes how the alerts of a rule changed at a slot.
+    /// Records the state changes of a rule's alerts at slot `at`.
     pub(super) fn compare(&mut self, at: i64, before: &RuleState, after: &RuleState) {
         for (labels, alert) in &after.alerts {
             let (was, state) = (before.alerts.get(labels).map(|alert| alert.times.state()), alert.times.state());

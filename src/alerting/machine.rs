@@ -1,9 +1,9 @@
 //! The state machine of the alerting group.
 //!
-//! *Invariants:* entries change the state in place: it is large, and changes many times a second. Readers hold it for as long as they
-//! copy a pointer; a group that somebody holds is copied when it changes.
+//! *Invariants:* entries modify the state in place, because it is large and changes many times a second. Readers hold
+//! the lock only to clone a pointer; rule groups are copy-on-write.
 //!
-//! *Not here:* what commands do (`state`), consensus (`raft`).
+//! *Not here:* the effects of commands (`state`), consensus (`raft`).
 
 use std::io::{self, Read};
 use std::iter;
@@ -25,15 +25,15 @@ use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
-/// Largest snapshot that is read: a million recorded series take a fifth of it.
+/// Size limit when reading a snapshot. A million recorded series take a fifth of it.
 const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;
 const VERSION: u8 = 1;
-/// With parts of decisions at the end; written only if there are any.
+/// Adds pending decision parts at the end. Written only if there are any.
 const VERSION_WITH_PARTS: u8 = 2;
-/// With parts of decisions and elected replicas at the end; written only if there are any of these.
+/// Adds elected HA replicas after the decision parts. Written only if any replica is elected.
 const VERSION_WITH_ELECTIONS: u8 = 3;
 
-/// Is shown the state after each entry.
+/// Called with the state after each entry.
 pub type Observer = Box<dyn Fn(&State) + Send + Sync>;
 
 /// The state of this node's replica; clones share it.
@@ -51,28 +51,27 @@ impl Default for Shared {
 }
 
 impl Shared {
-    /// The state, for a moment.
+    /// Locks the state for reading. Hold the guard only briefly.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
     }
 
-    /// A group as it is now.
+    /// The current state of a rule group.
     pub fn group(&self, key: &GroupKey) -> Option<Arc<RuleGroup>> {
         self.state.read().groups.get(key).cloned()
     }
 
-    /// Index of the last entry applied, and when it changes.
+    /// Watches the index of the last applied entry.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// Shows the state after each entry from now on: a simulation sees every decision. The first observer stays.
+    /// Installs an observer, which lets a simulation see every decision. Only the first call has an effect.
     pub fn observe(&self, observer: Observer) {
-        // A second one is dropped.
         let _ = self.observer.set(observer);
     }
 
-    /// Forgets everything: the replica is gone.
+    /// Resets the state, for example when the replica is removed.
     pub fn clear(&self) {
         self.replace(State::default());
     }
@@ -83,7 +82,7 @@ impl Shared {
         self.publish(applied);
     }
 
-    /// Says that the state is that of an entry.
+    /// Notifies the observer and watchers that entry `applied` has been applied.
     fn publish(&self, applied: u64) {
         if let Some(observer) = self.observer.get() {
             observer(&self.state.read());
@@ -107,7 +106,7 @@ impl StateMachine for Machine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
         let answer = command::apply(&mut self.0.state.write(), index, entry);
         let Some(answer) = answer else {
-            panic!("entry {index} of the alerting group is of a later release: start this node with that release")
+            panic!("entry {index} of the alerting group is from a later release: start this node with that release")
         };
         self.0.publish(index);
         answer
@@ -129,7 +128,7 @@ impl StateMachine for Machine {
     }
 }
 
-/// A state as snapshots have it, group by group: together they may be large.
+/// Encodes a snapshot one group at a time, because the whole state may be large.
 pub fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
     let groups = state.groups.iter().map(|(key, group)| encode_group(key, group));
     let version = version_of(state);
@@ -148,7 +147,7 @@ pub fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
     iter::once(encode_head(state)).chain(groups).chain(count).chain(parts).chain(elections)
 }
 
-/// The oldest version that holds a state: older nodes may have to read it.
+/// The oldest format version that can represent `state`, so that older nodes can still read it.
 fn version_of(state: &State) -> u8 {
     match (state.elected.is_empty(), state.parts.is_empty()) {
         (false, _) => VERSION_WITH_ELECTIONS,

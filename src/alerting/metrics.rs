@@ -1,8 +1,9 @@
-//! Figures of rules: our own, and those that dashboards and mixins of Prometheus read.
+//! Ruler metrics: Metrolith's own, and those that Prometheus dashboards and mixins expect.
 //!
-//! *Invariants:* a group is counted by the node that evaluates it. Names that begin with `prometheus_` mean what they mean there.
+//! *Invariants:* a group's metrics come from the node that evaluates it. Metrics named `prometheus_*` have the same
+//! meaning as in Prometheus.
 //!
-//! *Not here:* where they are read (`telemetry`).
+//! *Not here:* exposing metrics (`telemetry`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -18,7 +19,6 @@ use super::elections::OfCluster;
 use super::notify::http::Unsent;
 use super::state::{Position, RuleGroup};
 
-/// Labels of what is known by group.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct OfGroup {
     rule_group: String,
@@ -31,7 +31,6 @@ impl From<&GroupKey> for OfGroup {
     }
 }
 
-/// Labels of what is known by Alertmanager.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct OfAlertmanager {
     alertmanager: String,
@@ -39,7 +38,7 @@ struct OfAlertmanager {
 
 type Float = Gauge<f64, AtomicU64>;
 
-/// Seconds that something took.
+/// A histogram of durations in seconds.
 #[derive(Debug, Clone)]
 struct Seconds(Histogram);
 
@@ -55,7 +54,6 @@ impl Seconds {
     }
 }
 
-/// Figures of this module.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     pub(super) owned: Gauge,
@@ -78,54 +76,59 @@ pub struct Metrics {
     queued: Family<OfAlertmanager, Gauge>,
     pub(super) discovered: Gauge,
     pub(super) elected: Family<OfCluster, Float>,
-    /// Whether the rule files were right when they were last read, and when they last were.
+    /// Whether the last reload succeeded and, below, the time of the last success.
     is_loaded: Gauge,
     loaded_at: Float,
 }
 
 impl Metrics {
-    /// Registers what has names of our own.
+    /// Registers Metrolith's own metrics.
     pub fn register(registry: &mut Registry) -> Self {
         let m = Self::default();
-        registry.register("rule_groups_owned", "Groups of rules that this node evaluates", m.owned.clone());
-        let help = "Since when the samples of a replica of senders are stored";
+        registry.register("rule_groups_owned", "Rule groups evaluated by this node", m.owned.clone());
+        let help = "Time at which the replica of an HA pair was elected";
         registry.register_with_unit("ha_elected_replica_timestamp", help, Unit::Seconds, m.elected.clone());
-        registry.register("rule_samples_written", "Samples of rules written to the shards", m.written.clone());
-        registry.register("rule_samples_refused", "Samples of rules that were refused", m.refused.clone());
+        registry.register("rule_samples_written", "Rule samples written to the shards", m.written.clone());
+        registry.register("rule_samples_refused", "Rule samples that were rejected", m.refused.clone());
         m
     }
 
-    /// Registers what has names of Prometheus.
+    /// Registers the metrics that have Prometheus names.
     pub fn register_known(&self, registry: &mut Registry) {
         let m = self;
         let rules = registry.sub_registry_with_prefix("prometheus_rule");
-        rules.register("evaluations", "Evaluations of rules", m.evaluations.clone());
-        rules.register("evaluation_failures", "Evaluations of rules that failed", m.failures.clone());
-        rules.register("group_iterations", "Slots at which a group was evaluated", m.iterations.clone());
-        rules.register("group_iterations_missed", "Slots at which a group was not evaluated", m.missed.clone());
+        rules.register("evaluations", "Rule evaluations", m.evaluations.clone());
+        rules.register("evaluation_failures", "Failed rule evaluations", m.failures.clone());
+        rules.register("group_iterations", "Completed rule group evaluations", m.iterations.clone());
+        rules.register("group_iterations_missed", "Skipped rule group evaluations", m.missed.clone());
         let unit = || Unit::Seconds;
-        rules.register_with_unit("group_interval", "From one slot to the next", unit(), m.interval.clone());
+        rules.register_with_unit("group_interval", "Evaluation interval of the group", unit(), m.interval.clone());
         rules.register_with_unit(
             "group_last_duration",
-            "How long the last evaluation took",
+            "Duration of the group's last evaluation",
             unit(),
             m.duration.clone(),
         );
         let (each, all) = (m.evaluation_seconds.0.clone(), m.group_seconds.0.clone());
-        rules.register_with_unit("evaluation_duration", "How long rules took", unit(), each);
-        rules.register_with_unit("group_duration", "How long the evaluations of groups took", unit(), all);
-        rules.register_with_unit("group_last_evaluation_timestamp", "The last slot", unit(), m.last.clone());
-        rules.register("group_last_evaluation_samples", "Samples of the last evaluation", m.samples.clone());
-        rules.register("group_rules", "Rules of a group", m.rules.clone());
+        rules.register_with_unit("evaluation_duration", "Duration of rule evaluations", unit(), each);
+        rules.register_with_unit("group_duration", "Duration of rule group evaluations", unit(), all);
+        rules.register_with_unit(
+            "group_last_evaluation_timestamp",
+            "Time of the last evaluation",
+            unit(),
+            m.last.clone(),
+        );
+        rules.register("group_last_evaluation_samples", "Samples produced by the last evaluation", m.samples.clone());
+        rules.register("group_rules", "Number of rules in the group", m.rules.clone());
         let told = registry.sub_registry_with_prefix("prometheus_notifications");
         told.register("sent", "Alerts sent", m.sent.clone());
-        told.register("errors", "Alerts whose sending failed; they are sent again", m.errors.clone());
+        told.register("errors", "Alerts that failed to send; retried unless dropped", m.errors.clone());
         told.register("dropped", "Alerts that an Alertmanager refused", m.dropped.clone());
-        told.register("queue_length", "Alerts that wait to be sent", m.queued.clone());
+        told.register("queue_length", "Alerts waiting to be sent", m.queued.clone());
         told.register("alertmanagers_discovered", "Alertmanagers that alerts are sent to", m.discovered.clone());
         let config = registry.sub_registry_with_prefix("prometheus_config_last_reload");
-        config.register("successful", "Whether the rule files were right the last time", m.is_loaded.clone());
-        let help = "When the rule files were last right";
+        config.register("successful", "Whether the last reload succeeded", m.is_loaded.clone());
+        let help = "Time of the last successful reload";
         config.register_with_unit("success_timestamp", help, Unit::Seconds, m.loaded_at.clone());
     }
 
@@ -134,7 +137,7 @@ impl Metrics {
         self.refused.inc_by(refused);
     }
 
-    /// Notes the results of a step.
+    /// Records the results of a step.
     pub(super) fn decided(&self, key: &GroupKey, group: &RuleGroup, at: Position) {
         let of = OfGroup::from(key);
         let (range, definition) = (group.definition.step(at.step), &group.definition);
@@ -157,7 +160,7 @@ impl Metrics {
         self.samples.get_or_create(&of).set(samples as i64);
     }
 
-    /// Forgets a group that others evaluate.
+    /// Removes the metrics of a group that this node no longer evaluates.
     pub(super) fn forget(&self, key: &GroupKey) {
         let of = OfGroup::from(key);
         for family in [&self.samples, &self.rules] {
@@ -171,12 +174,12 @@ impl Metrics {
         }
     }
 
-    /// Whether the rule files were right when they were last read, and when they last were (seconds).
+    /// Whether the last reload succeeded, and the time of the last success in seconds.
     pub fn last_reload(&self) -> (bool, f64) {
         (self.is_loaded.get() == 1, self.loaded_at.get())
     }
 
-    /// Notes that rule files were read: when, or that they are wrong.
+    /// Records a reload: its time on success, `None` on failure.
     pub(super) fn reloaded(&self, at_ms: Option<i64>) {
         self.is_loaded.set(i64::from(at_ms.is_some()));
         if let Some(ms) = at_ms {
@@ -184,7 +187,7 @@ impl Metrics {
         }
     }
 
-    /// Notes what became of alerts that were sent.
+    /// Records the outcome of a request to an Alertmanager.
     pub(super) fn sent(&self, alertmanager: &str, alerts: usize, sent: &Result<(), Unsent>) {
         let of = OfAlertmanager { alertmanager: alertmanager.to_owned() };
         let [sent, failed, refused] = match sent {
@@ -192,7 +195,7 @@ impl Metrics {
             Err(Unsent::Failed(_)) => [0, alerts, 0],
             Err(Unsent::Refused(_)) => [0, alerts, alerts],
         };
-        // All of them are there from the first alert on: a rate needs a sample before the first failure.
+        // Create all three series with the first alert: `rate` needs a sample from before the first failure.
         for (family, count) in [(&self.sent, sent), (&self.errors, failed), (&self.dropped, refused)] {
             family.get_or_create(&of).inc_by(count as u64);
         }

@@ -1,16 +1,23 @@
-//! Alerting: the nodes of a cluster evaluate rules once, write what they agreed on, and tell Alertmanagers.
+//! Alerting: evaluates each rule once per cluster, writes the agreed results and notifies Alertmanagers.
 //!
-//! *Terms:* a *slot* is a time at which a group of rules is evaluated; a *step* is a run of its rules that do not read each other's
-//! results. A *decision* is the entry of the alerting group's log that settles the results of one step; `parts` has those that are
-//! too large for it. The *owner* of a group of rules is the node that evaluates it.
+//! *Terms:*
+//! - *slot*: a time at which a rule group is evaluated.
+//! - *step*: consecutive rules of a group that do not read each other's results.
+//! - *decision*: the alerting group's log entry that commits the results of one step. Large results are sent ahead of
+//!   it (`parts`).
+//! - *owner*: the node that currently evaluates a rule group.
 //!
-//! *The flow:* owners evaluate (`evaluation`) and propose the results (`client`); the state machine (`machine`, `state`) takes one
-//! decision for each step; decided samples are written to the shards (`writing`), by whoever owns the group then, and alerts are
-//! sent (`notify`). Jobs record the time before a rule was there (`backfill`).
+//! *Flow:*
+//! 1. The owner evaluates a step (`evaluation`) and proposes the results (`client`).
+//! 2. The state machine accepts one decision per step (`machine`, `state`).
+//! 3. The current owner writes the decided samples to the shards (`writing`) and sends alerts (`notify`).
 //!
-//! *Invariants:* nothing is written or sent that was not decided. Which node owns a group spares work, and no promise rests on it.
+//! Separate jobs evaluate recording rules over the time before they existed (`backfill`).
 //!
-//! *Not here:* what rules mean (`rules`), HTTP (`api`).
+//! *Invariants:* only decided results are written or sent. Ownership avoids duplicate work; correctness does not depend
+//! on it.
+//!
+//! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
 pub mod answers;
 pub mod backfill;

@@ -1,10 +1,19 @@
-//! Tells Alertmanagers of alerts.
+//! Sends alerts to Alertmanagers.
 //!
-//! *Invariants:* each Alertmanager has a queue of its own, of the names of alerts: what is sent is read when it is sent, so one that
-//! was away hears no old news and holds up no other. Firing alerts whose rule is taken away are resolved. An alert is sent only
-//! after its state is decided, and only while this node's pulses are: a node that is cut off contradicts nobody.
+//! *Terms:* an alert is *withdrawn* if its rule is removed while it fires.
 //!
-//! *Not here:* which alerts there are (`state`), addresses and requests (`notify::target`).
+//! *Flow:*
+//! 1. After a group's newest slot, the owner queues the alerts that changed or are due for a resend.
+//! 2. A task per Alertmanager takes a batch, expands annotations, relabels and posts it.
+//!
+//! *Invariants:*
+//! - Each Alertmanager has its own queue, so an unavailable one delays no other.
+//! - Queues hold only alert keys. The content is read at send time, so it is current even after an outage.
+//! - Withdrawn alerts are sent as resolved.
+//! - An alert is sent only after its state is decided, and only while this node's pulses commit. A partitioned node
+//!   therefore cannot contradict the new owner.
+//!
+//! *Not here:* alert state (`state`), addresses and requests (`notify::target`).
 
 mod dns;
 pub mod http;
@@ -34,26 +43,26 @@ use http::Connect;
 use reports::News;
 use target::{Targets, Way};
 
-/// How long after an alert was sent it is sent again, milliseconds.
+/// Delay before an unchanged alert is sent again.
 const RESEND_MS: i64 = 60_000;
-/// An Alertmanager that does not hear of a firing alert again takes it for resolved after so long, and after so many intervals at
-/// least: clusters may be away for a while, milliseconds.
+/// A firing alert's `endsAt` is this far ahead, or `VALIDITY_INTERVALS` evaluation intervals if that is longer. The
+/// margin keeps Alertmanager from resolving alerts during a cluster outage.
 const FORGOTTEN_MS: i64 = 30 * 60_000;
 const FORGOTTEN_AFTER: i64 = 4;
-/// For how long Alertmanagers are told that an alert ended with its rule, milliseconds.
+/// How long a withdrawn alert is kept for sending.
 const WITHDRAWN_MS: i64 = 15 * 60_000;
-/// How often to look for alerts that should have been sent again.
+/// How often to check for alerts whose resend is overdue.
 const OVERDUE: Duration = Duration::from_secs(5);
-/// For how long a pulse shows that this node is not cut off.
+/// How long a committed pulse counts as proof that this node is not partitioned.
 const ALIVE: Duration = Duration::from_secs(2);
 
-/// How long a node that starts looks for Alertmanagers before it tells of alerts whose rules are gone.
+/// How long a starting node waits for Alertmanager discovery in order to send withdrawn alerts.
 const FOUND_WITHIN: Duration = Duration::from_secs(10);
 
-/// How often to look whether everything is sent.
+/// Polling interval while waiting for discovery or for the queues to drain.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// An alert of a rule.
+/// Identifies an alert of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct AlertKey {
     group: GroupKey,
@@ -61,13 +70,13 @@ struct AlertKey {
     labels: Labels,
 }
 
-/// A group as it was last decided.
+/// The latest decided state of a group that this node owns.
 struct Latest {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
-    /// At which slot each alert was last sent.
+    /// The slot at which each alert was last queued.
     sent: HashMap<(usize, Labels), i64>,
-    /// The last slot, or when alerts were sent again although there was none.
+    /// The last slot, or the time of the last overdue resend.
     at: i64,
 }
 
@@ -82,14 +91,14 @@ impl Latest {
     }
 }
 
-/// The group of an alert that ended because its rule was taken away, as it was before.
+/// A withdrawn alert's group, as it was before the rule was removed at time `at`.
 struct Withdrawn {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
     at: i64,
 }
 
-/// An alert with its rule, and when this node last told of its group.
+/// An alert, its rule group, and the time this node last queued the group's alerts.
 struct Found {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
@@ -97,7 +106,6 @@ struct Found {
     told_at: i64,
 }
 
-/// Sends alerts.
 pub struct Notifier {
     client: Client,
     evaluator: Arc<Evaluator>,
@@ -107,14 +115,14 @@ pub struct Notifier {
     targets: Targets,
     latest: Mutex<HashMap<GroupKey, Latest>>,
     withdrawn: Mutex<HashMap<AlertKey, Withdrawn>>,
-    /// When the last pulse was proposed that was decided.
+    /// When the last committed pulse was proposed.
     pulsed: Mutex<Option<Duration>>,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
 }
 
 impl Notifier {
-    /// Sends to the Alertmanagers of a configuration, on the ways that `connect` makes.
+    /// Creates a notifier for the configured Alertmanagers. `connect` builds the transport for each configuration.
     pub fn new(
         client: Client,
         config: &Alerting,
@@ -138,7 +146,7 @@ impl Notifier {
         })
     }
 
-    /// Works until dropped.
+    /// Runs until dropped.
     pub async fn run(self: Arc<Self>) {
         let resend = async {
             loop {
@@ -149,12 +157,12 @@ impl Notifier {
         tokio::join!(self.targets.run(&self), resend);
     }
 
-    /// Notes a group that this node evaluates from now on.
+    /// Starts tracking a group that this node now owns.
     pub(super) fn take_over(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         self.latest.lock().entry(key.clone()).or_insert_with(|| Latest::new(group, rules));
     }
 
-    /// Sends firing alerts again whose rules cannot be evaluated now: without that Alertmanagers would take them for resolved.
+    /// Resends the firing alerts of groups that currently cannot be evaluated, so Alertmanager does not resolve them.
     fn send_overdue(&self) {
         let (now, mut due) = (self.clock.now_ms(), Vec::new());
         self.withdrawn.lock().retain(|_, one| now - one.at <= WITHDRAWN_MS);
@@ -172,30 +180,30 @@ impl Notifier {
         self.targets.queue(&due);
     }
 
-    /// Whether all alerts are sent that are to be.
+    /// Whether all queued alerts have been sent.
     pub(super) fn is_drained(&self) -> bool {
         self.targets.is_empty()
     }
 
-    /// Waits until that is so.
+    /// Waits until all queued alerts have been sent.
     pub async fn drained(&self) {
         while !self.is_drained() {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// The addresses of all Alertmanagers, and of those that relabelling dropped.
+    /// The URLs of the active Alertmanagers, and of those dropped by relabelling.
     pub fn alertmanagers(&self) -> [Vec<String>; 2] {
         self.targets.addresses()
     }
 
-    /// Notes that a pulse which was proposed then was decided.
+    /// Records that the pulse proposed at time `proposed` has committed.
     pub(super) fn lives(&self, proposed: Duration) {
         let mut pulsed = self.pulsed.lock();
         *pulsed = (*pulsed).max(Some(proposed));
     }
 
-    /// When the last pulse was proposed that was decided.
+    /// When the last committed pulse was proposed.
     pub(super) fn last_pulse(&self) -> Option<Duration> {
         *self.pulsed.lock()
     }
@@ -205,7 +213,7 @@ impl Notifier {
         self.last_pulse().is_some_and(|pulsed| now.saturating_sub(pulsed) <= ALIVE)
     }
 
-    /// Queues the alerts of a group that are to be sent after its newest slot.
+    /// Queues the alerts that are due after a group's newest slot.
     pub(super) fn note(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         let Some(slot) = group.position.map(|position| position.slot) else { return };
         let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(Latest::pair));
@@ -232,7 +240,7 @@ impl Notifier {
         }
     }
 
-    /// Forgets a group that another node tells of, or that was removed.
+    /// Stops tracking a group that has a new owner or was removed. The alerts of a removed group are withdrawn.
     pub(super) fn forget(&self, key: &GroupKey) {
         let before = self.latest.lock().remove(key);
         if let Some(before) = before.filter(|_| self.client.state.group(key).is_none()) {
@@ -241,12 +249,12 @@ impl Notifier {
         self.metrics.forget(key);
     }
 
-    /// Forgets all groups: this node no longer knows what becomes of them.
+    /// Stops tracking all groups, because this node no longer follows their state.
     pub(super) fn hand_over(&self) {
         self.latest.lock().clear();
     }
 
-    /// Has alerts resolved whose rules were replaced before this node evaluated any: another process told of them.
+    /// Withdraws alerts whose rules were replaced before this node evaluated anything. Another process sent them.
     pub async fn withdraw_replaced(&self, before: &BTreeMap<GroupKey, Arc<RuleGroup>>, parse: ParseOptions) {
         let fires = |group: &RuleGroup| {
             let mut alerts = group.rules.iter().flat_map(|rule| rule.alerts.values());
@@ -259,7 +267,7 @@ impl Notifier {
         if replaced.is_empty() {
             return;
         }
-        // Their addresses are looked up when the node starts.
+        // Discovery may still be running just after start-up.
         let found = async {
             while self.alertmanagers()[0].is_empty() {
                 tokio::time::sleep(LOOK).await;
@@ -275,7 +283,7 @@ impl Notifier {
         }
     }
 
-    /// Has the firing alerts of a group resolved that no rule fires any more.
+    /// Resolves the firing alerts of a replaced group, unless another rule of the tenant still fires them.
     fn withdraw(&self, key: &GroupKey, (group, rules): &(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)) {
         let fires = |alert: &Alert| alert.times.state() == AlertState::Firing;
         let there: HashSet<Labels> = {
@@ -295,12 +303,12 @@ impl Notifier {
         self.targets.queue(&due);
     }
 
-    /// Whether this node tells of an alert.
+    /// Whether this node is responsible for sending an alert.
     fn knows(&self, key: &AlertKey) -> bool {
         self.find(key).is_some()
     }
 
-    /// An alert of this node's groups that fires or did lately, or one of a rule that was taken away.
+    /// Looks up a firing or recently resolved alert of an owned group, or a withdrawn alert.
     fn find(&self, key: &AlertKey) -> Option<Found> {
         let alert = |group: &RuleGroup| group.rules.get(key.rule)?.alerts.get(&key.labels).cloned();
         let latest = self.latest.lock().get(&key.group).map(|known| (known.pair(), known.at));
@@ -316,7 +324,7 @@ impl Notifier {
         Some(Found { group: Arc::clone(group), rules: Arc::clone(rules), alert, told_at: *at })
     }
 
-    /// An alert as an Alertmanager takes it; `None` if there is none to be told of any more.
+    /// Builds the Alertmanager payload of an alert. Returns `None` if it is gone or dropped by relabelling.
     async fn describe(&self, key: &AlertKey, way: &Way) -> Option<(News, Value)> {
         let Found { group, rules, alert, told_at } = self.find(key)?;
         let rule = rules.get(key.rule)?;
@@ -325,7 +333,7 @@ impl Notifier {
         let annotations = match described {
             Ok(present) => present.annotations,
             Err(e) => {
-                tracing::debug!(alert = &*rule.name, error = %e, "annotations cannot be computed now");
+                tracing::debug!(alert = &*rule.name, error = %e, "cannot expand annotations, omitting them");
                 BTreeMap::new()
             }
         };
@@ -333,7 +341,8 @@ impl Notifier {
         for (name, value) in &self.external_labels {
             labels.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        // For relabelling only, unless the alert has it: rules that read several tenants have one for each.
+        // The tenant label is added for relabelling only. An alert that already has it keeps it: rules that read
+        // several tenants produce one alert per tenant.
         let is_own = labels.contains_key(TENANT_LABEL);
         labels.entry(TENANT_LABEL.to_owned()).or_insert_with(|| key.group.tenant.as_str().to_owned());
         let mut labels = relabel(&way.alert_relabel, relabel(&self.relabel, labels)?)?;
@@ -357,15 +366,15 @@ impl Notifier {
     }
 }
 
-/// Whether Alertmanagers are told of an alert at all: not if it is pending and nothing else.
+/// Alerts that have only ever been pending are not sent.
 fn has_fired(alert: &Alert) -> bool {
     alert.times.fired_at.is_some()
 }
 
-/// Whether an alert is to be sent after a slot, which was last sent at `last`.
+/// Whether an alert, last sent at slot `last`, must be sent after `slot`.
 fn is_due(alert: &Alert, last: Option<i64>, slot: i64) -> bool {
     let is_new = |at: Option<i64>| at.is_some_and(|at| last.is_none_or(|last| at > last));
-    // One that fires again is news as well.
+    // Firing again also counts as a change.
     let has_changed = is_new(alert.times.resolved_at) || is_new(alert.times.fired_at);
     has_fired(alert) && (has_changed || last.is_none_or(|last| last + RESEND_MS < slot))
 }

@@ -1,9 +1,9 @@
-//! Who evaluates a group of rules: rendezvous hashing over the nodes that give signs of life.
+//! Assigns rule groups to nodes by rendezvous hashing over the nodes that send pulses.
 //!
-//! *Invariants:* equal states name equal owners. A node whose clock is off owns nothing: with fewer than three nodes nobody can say
-//! whose is.
+//! *Invariants:* equal states yield equal owners. A node with a wrong clock owns nothing. This check needs three nodes;
+//! with fewer, the wrong clock cannot be identified.
 //!
-//! *Not here:* striking off nodes that are silent (`ruler`).
+//! *Not here:* evicting unreachable nodes (`ruler`).
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,11 @@ use super::state::State;
 use crate::env::CLOCK_TOLERANCE_MS;
 use crate::model::NodeId;
 
-/// The owner of each group.
+/// The nodes eligible to own groups.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Owners(Vec<NodeId>);
 
 impl Owners {
-    /// The nodes that may own groups.
     pub fn of(state: &State) -> Self {
         let now = state.now_ms().unwrap_or(0);
         let counts = state.nodes.len() >= 3;
@@ -27,7 +26,7 @@ impl Owners {
         Self(state.nodes.iter().filter(|(_, pulse)| is_right(pulse.wall_ms)).map(|(node, _)| *node).collect())
     }
 
-    /// The owner of a group; `None` while no node lives.
+    /// The owner of a group, or `None` if no node is alive.
     pub fn of_group(&self, key: &GroupKey) -> Option<NodeId> {
         let mut name = Vec::new();
         key.put(&mut name);
@@ -42,29 +41,28 @@ impl Owners {
     }
 }
 
-/// How many groups there are, and the entry that defined the newest: each change of a definition alters one of them.
+/// The number of groups and the highest group version. Every change to the definitions alters one of the two.
 type Definitions = (usize, Option<u64>);
 
-/// The groups that a node is to evaluate, and from which groups and nodes that follows.
+/// The groups that this node owns, with the inputs they were computed from.
 #[derive(Default)]
 pub struct Assignment {
     owners: Owners,
     definitions: Definitions,
-    /// The groups of this node.
     pub mine: BTreeSet<GroupKey>,
 }
 
-/// What has changed of an [`Assignment`].
+/// The changes found by [`Assignment::update`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reassigned {
     /// Groups were defined, changed or removed.
     pub groups: bool,
-    /// Groups may have other owners.
+    /// Ownership may have changed.
     pub owners: bool,
 }
 
 impl Assignment {
-    /// Follows the state, which changes many times a second and seldom in this.
+    /// Recomputes the assignment if its inputs changed. They rarely do, although the state changes many times a second.
     pub fn follow(&mut self, state: &State, me: NodeId) -> Reassigned {
         let (owners, newest) = (Owners::of(state), state.groups.values().map(|group| group.version).max());
         let definitions = (state.groups.len(), newest);

@@ -1,10 +1,10 @@
-//! Decisions that are too large for one entry: a hundred thousand alerts that begin at once would hold the log up, and a few
-//! hundred thousand would not fit.
+//! Splits decisions that are too large for one entry. A hundred thousand new alerts in one entry would stall the log,
+//! and a few hundred thousand would not fit.
 //!
-//! *Invariants:* parts are taken in their order, and under the token of one attempt; the first part of another attempt drops them. A
-//! decision takes them as a whole. Once a group goes on, nothing of an attempt is left.
+//! *Invariants:* parts are accepted in order and from one attempt, identified by a token. The first part of another
+//! attempt discards them. A decision applies all parts atomically. Pending parts are discarded when the group advances.
 //!
-//! *Not here:* what a decision does (`state`), which ones are too large (`work`).
+//! *Not here:* the effect of a decision (`state`), the size threshold (`work`).
 
 use bytes::Bytes;
 
@@ -13,12 +13,11 @@ use super::definition::GroupKey;
 use super::state::{Position, Refusal, State};
 use crate::ingest::codec::{Malformed, Reader, put_varint, put_zigzag};
 
-/// Parts of a decision that is on its way.
+/// The parts received so far for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Parts {
-    /// Whose attempt it is.
+    /// Identifies the attempt.
     pub token: u64,
-    /// What has come of it.
     pub parts: Vec<Bytes>,
 }
 
@@ -82,7 +81,7 @@ impl Part {
         if known.token != token || number > taken {
             return Ok(reply::<()>(Err(Refusal::Stale)));
         }
-        // Its answer may have been lost.
+        // Duplicates are ignored: a part may be proposed again after a lost reply.
         if number == taken {
             known.parts.push(bytes);
         }
@@ -90,7 +89,7 @@ impl Part {
     }
 }
 
-/// As [`Decide`], with the results that came in parts.
+/// Like [`Decide`], for results that were sent in parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideParts {
     base: Base,
@@ -117,7 +116,7 @@ impl DecideParts {
         let (base, at) = (Base::read(r)?, Position { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
         let (token, count) = (r.varint("token")?, r.varint("parts")?);
         let is_whole = |known: &&Parts| known.token == token && known.parts.len() as u64 == count;
-        // An attempt that was overtaken leaves the parts of the other one alone.
+        // A superseded attempt must not remove the parts of the newer one.
         let Some(results) = state.parts.get(&base.key).filter(is_whole).map(|known| known.parts.concat()) else {
             return Ok(reply::<()>(Err(Refusal::Stale)));
         };
@@ -127,7 +126,7 @@ impl DecideParts {
 }
 
 impl Decide {
-    /// The same as parts of at most `bytes`, and what decides once they have come.
+    /// Splits the results into parts of at most `bytes`, and returns them with the command that commits them.
     pub fn in_parts(&self, token: u64, bytes: usize) -> (impl Iterator<Item = Part>, DecideParts) {
         let (base, rules) = (&self.base, &self.rules);
         let decide = DecideParts { base: base.clone(), at: self.at, token, count: rules.chunks(bytes).len() as u64 };

@@ -1,8 +1,8 @@
-//! Carries out the relabelling of alerts and of the addresses of Alertmanagers.
+//! Relabelling of alerts and Alertmanager addresses.
 //!
-//! *Invariants:* what Prometheus would do. A label without a value is none.
+//! *Invariants:* the semantics are those of Prometheus. An empty value removes the label.
 //!
-//! *Not here:* how it is written (`config::alerting`).
+//! *Not here:* the configuration syntax (`config::alerting`).
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use md5::{Digest, Md5};
 use crate::config::alerting::{Relabel, RelabelAction};
 use crate::model::regexp::{Pattern, Replacer, Template};
 
-/// Labels while they are changed.
+/// A mutable label set.
 pub type LabelMap = BTreeMap<String, String>;
 
-/// One change, ready to be carried out.
+/// A compiled relabelling rule.
 pub struct Rule {
     config: Relabel,
     pattern: Pattern,
@@ -24,7 +24,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Compiles changes; those of a configuration that was checked are valid.
+    /// Compiles the rules. Cannot fail for a validated configuration.
     pub fn all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
         configs.iter().map(Self::new).collect()
     }
@@ -41,7 +41,7 @@ impl Rule {
         })
     }
 
-    /// Changes labels; whether they are kept.
+    /// Applies the rule. Returns `false` if the label set is dropped.
     fn apply(&self, labels: &mut LabelMap) -> bool {
         let of = |name: &String| labels.get(name).map_or("", String::as_str);
         let value = self.config.source_labels.iter().map(of).collect::<Vec<_>>().join(&self.config.separator);
@@ -74,7 +74,7 @@ impl Rule {
     }
 }
 
-/// The last eight bytes of the MD5, modulo a number.
+/// The last eight bytes of the MD5 hash, modulo `modulus`.
 fn hash_mod(value: &str, modulus: u64) -> u64 {
     let hash = Md5::digest(value).into_iter().skip(8).fold(0, |sum, byte| sum << 8 | u64::from(byte));
     hash.checked_rem(modulus).unwrap_or(0)
@@ -88,7 +88,7 @@ fn set(labels: &mut LabelMap, name: String, value: String) {
     }
 }
 
-/// Carries out changes one after another; `None` if the labels are dropped.
+/// Applies the rules in order. Returns `None` if the label set is dropped.
 pub fn relabel(rules: &[Rule], mut labels: LabelMap) -> Option<LabelMap> {
     rules.iter().all(|rule| rule.apply(&mut labels)).then_some(labels)
 }

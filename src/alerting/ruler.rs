@@ -1,9 +1,16 @@
-//! Has this node evaluate the groups of rules that it owns, and shows the others that it lives.
+//! Runs the rule groups that this node owns, and sends its pulses.
 //!
-//! *Invariants:* while there are no rules, and no alerts of earlier ones, nothing happens. A node that is silent is struck off by the
-//! leader of the alerting group, on that node's own monotonic clock, and only if no pulse came meanwhile.
+//! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive.
 //!
-//! *Not here:* evaluating a group (`work`), who owns which (`owners`).
+//! *Flow:* on every tick the ruler
+//! 1. proposes a pulse if one is due;
+//! 2. evicts nodes whose pulses have stopped, if this node leads the alerting group;
+//! 3. starts and stops group tasks to match the assignment.
+//!
+//! *Invariants:* the ruler is idle while there are no rules and no alerts left to send. The leader times pulses on its
+//! own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
+//!
+//! *Not here:* evaluating a group (`work`), computing owners (`owners`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,49 +25,40 @@ use super::work::{Tools, Work};
 use crate::ingest::Shards;
 use crate::model::NodeId;
 
-/// How often to look what is to be done.
 const CHECK: Duration = Duration::from_millis(250);
-/// How often this node shows that it lives.
 const PULSE: Duration = Duration::from_secs(1);
-/// A node that is silent for so long owns nothing any more.
+/// A node that sends no pulse for this long loses its groups.
 const SILENT: Duration = Duration::from_secs(3);
-/// A shard without a leader for so long takes no samples, and senders have begun to wait.
+/// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
 const ELECTION: Duration = Duration::from_secs(10);
-/// How long a pulse may take.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Evaluates rules.
 pub struct Ruler {
-    /// This node.
     pub me: NodeId,
-    /// What groups are evaluated with.
     pub tools: Arc<Tools>,
-    /// The shards of this node.
     pub shards: Shards,
-    /// Evaluates a group.
     pub work: Work,
 }
 
-/// What this node knows of the others, and what it does.
 #[derive(Default)]
 struct Round {
-    /// The last pulse of each node, and since when it is known here.
+    /// The log index of each node's last pulse, and when this node first saw it.
     heard: BTreeMap<NodeId, (u64, Duration)>,
-    /// Groups that are to be evaluated here.
+    /// The groups that this node should evaluate.
     assignment: Assignment,
-    /// Those that are.
+    /// The groups that have a running task.
     owned: HashMap<GroupKey, AbortHandle>,
     tasks: JoinSet<()>,
     /// When the last pulse was proposed.
     pulsed: Option<Duration>,
-    /// Since when all shards answer, but for elections.
+    /// The time since which all shards have been available, ignoring brief elections.
     whole_since_ms: Option<i64>,
-    /// Since when a shard has no leader.
+    /// The time since which some shard has had no leader.
     lacking: Option<Duration>,
 }
 
 impl Ruler {
-    /// Works until dropped, which is safe at any moment.
+    /// Runs until dropped, which is safe at any point.
     pub async fn run(self) {
         let mut round = Round::default();
         loop {
@@ -70,13 +68,13 @@ impl Ruler {
                 if let Err(e) = ended
                     && e.is_panic()
                 {
-                    tracing::error!(error = %e, "evaluating rules failed, it begins anew");
+                    tracing::error!(error = %e, "rule evaluation panicked, restarting it");
                 }
             }
         }
     }
 
-    /// Until the next multiple of [`CHECK`] by the cluster's time, at which groups are evaluated, too.
+    /// Time until the next multiple of [`TICK_INTERVAL`] in cluster time, so ticks coincide with group evaluations.
     fn until_check(&self) -> Duration {
         let every = CHECK.as_millis() as i64;
         Duration::from_millis((every - self.tools.clock.now_ms().rem_euclid(every)).unsigned_abs())
@@ -85,8 +83,8 @@ impl Ruler {
     fn look(&self, round: &mut Round) {
         let tools = &self.tools;
         let now = tools.clock.monotonic();
-        // A leader that has lost its majority does not know it, and a process that stood still remembers leaders of before. Neither
-        // has had a pulse decided lately.
+        // Leader information can be stale on a leader that lost its majority, or after a process pause. In both cases
+        // no recent pulse has committed.
         let is_heard = tools.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < ELECTION);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());
         let now_ms = tools.clock.is_compared().then(|| tools.clock.now_ms());
@@ -95,7 +93,7 @@ impl Ruler {
         let Some(group) = tools.client.group() else { return round.stop(tools) };
         let (pulses, reassigned) = {
             let state = tools.client.state.read();
-            // The alerts of the last rules are still to be resolved.
+            // Keep running until the alerts of the last removed rules are resolved.
             if state.groups.is_empty() && round.owned.is_empty() && tools.notifier.is_drained() {
                 drop(state);
                 return round.stop(tools);
@@ -125,7 +123,7 @@ impl Ruler {
         }
     }
 
-    /// Evaluates the groups that are this node's, and no others.
+    /// Starts and stops group tasks to match the assignment.
     fn assign(&self, round: &mut Round) {
         let (tools, Round { owned, tasks, assignment, .. }) = (&self.tools, round);
         owned.retain(|key, task| {
@@ -152,8 +150,8 @@ impl Ruler {
             let began = tools.clock.monotonic();
             match tokio::time::timeout(PATIENCE, tools.client.propose(&beat)).await {
                 Ok(Ok(_)) => tools.notifier.lives(began),
-                Ok(Err(e)) => tracing::debug!(error = %e, "the alerting group does not hear of this node"),
-                Err(_) => tracing::debug!("the alerting group does not hear of this node: no answer"),
+                Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
+                Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
             }
         });
     }
@@ -162,15 +160,16 @@ impl Ruler {
         let tools = Arc::clone(&self.tools);
         round.tasks.spawn(async move {
             if let Ok(Ok(Ok(()))) = tokio::time::timeout(PATIENCE, tools.client.propose(&command)).await {
-                tracing::info!(node = command.node.0, "a node is silent: others evaluate its rules");
+                tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups");
             }
         });
     }
 }
 
 impl Round {
-    /// Notes whether the cluster has decided a pulse lately, and whether all shards have a leader; `since` is from when on they have
-    /// had one if they have it now, once the cluster's time is known.
+    /// Updates `available_since_ms`. Shards are available if a pulse committed recently and all of them have a leader.
+    /// `since` is the start time to record if they have just become available; it is `None` until cluster time is
+    /// known.
     fn note_shards(&mut self, (is_heard, has_leaders): (bool, bool), now: Duration, since: Option<i64>) {
         if !is_heard {
             self.whole_since_ms = None;
@@ -184,7 +183,7 @@ impl Round {
 
     fn stop(&mut self, tools: &Tools) {
         self.owned.drain().for_each(|(_, task)| task.abort());
-        // Others tell of these alerts now, and of what became of them.
+        // Other nodes send these alerts and their updates from now on.
         tools.notifier.hand_over();
         self.pulsed = None;
     }
@@ -204,6 +203,6 @@ mod tests {
         assert_eq!([note(false, true, 1), note(true, true, 2), note(true, true, 3)], [None, Some(2000), Some(2000)]);
         assert_eq!([note(true, false, 4), note(true, false, 13)], [Some(2000); 2], "an election");
         assert_eq!([note(true, false, 14), note(true, true, 15)], [None, Some(15_000)]);
-        assert_eq!([note(false, true, 40), note(true, true, 41)], [None, Some(41_000)], "the majority was away");
+        assert_eq!([note(false, true, 40), note(true, true, 41)], [None, Some(41_000)], "the majority was unreachable");
     }
 }

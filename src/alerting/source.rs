@@ -1,9 +1,10 @@
-//! Reads the rule files of this node and proposes what they say to the cluster.
+//! Reads this node's rule files and proposes their groups to the cluster.
 //!
-//! *Invariants:* all or nothing: a file that is wrong leaves the rules in force that are. At its start a node proposes its files only
-//! if they say something else than what it proposed last: others may have read newer ones since.
+//! *Invariants:* loading is all or nothing: one invalid file leaves the current rules unchanged. At start-up a node
+//! proposes its files only if they differ from its own last proposal, because other nodes may have loaded newer files
+//! since.
 //!
-//! *Not here:* what is wrong with a file (`rules::file`).
+//! *Not here:* validating a file (`rules::file`).
 
 use std::path::PathBuf;
 
@@ -23,22 +24,17 @@ use crate::rules::file::{FileOptions, read};
 /// The rule files of a node.
 #[derive(Debug, Clone)]
 pub struct RuleFiles {
-    /// The node.
     pub me: NodeId,
-    /// Names with `*` and `?`.
+    /// Glob patterns of the files.
     pub patterns: Vec<String>,
-    /// Whose samples the rules read and write.
+    /// The tenant whose samples the rules read and write.
     pub tenant: TenantId,
-    /// For what groups do not say.
     pub defaults: Defaults,
-    /// How queries are parsed.
     pub parse: ParseOptions,
-    /// Figures.
     pub metrics: Metrics,
 }
 
 impl RuleFiles {
-    /// The files that a configuration names.
     pub fn of(config: &Config, me: NodeId, metrics: Metrics) -> Self {
         Self {
             me,
@@ -53,12 +49,12 @@ impl RuleFiles {
         }
     }
 
-    /// Reads all files; an error has a line for each thing that is wrong, with its file.
+    /// Reads all files. An error has one line per problem, prefixed with the file name.
     pub fn groups(&self) -> Result<Vec<(GroupKey, Definition)>, String> {
         let (mut groups, mut errors, paths) = (Vec::new(), Vec::new(), self.paths()?);
         if paths.is_empty() && !self.patterns.is_empty() {
-            // A directory that is not mounted must not take the rules of the whole cluster away.
-            return Err(format!("setting rule_files: no file is called {}", self.patterns.join(" or ")));
+            // An unmounted directory must not delete the rules of the whole cluster.
+            return Err(format!("setting rule_files: no file matches {}", self.patterns.join(" or ")));
         }
         for path in paths {
             let name = path.display().to_string();
@@ -80,14 +76,14 @@ impl RuleFiles {
         if errors.is_empty() { Ok(groups) } else { Err(errors.join("\n")) }
     }
 
-    /// The files there are now, each once.
+    /// Expands the patterns into sorted, unique paths.
     fn paths(&self) -> Result<Vec<PathBuf>, String> {
         let mut paths = Vec::new();
         for pattern in &self.patterns {
             let found = glob::glob(pattern).map_err(|e| format!("setting rule_files: {pattern:?}: {e}"))?;
             let mut found: Vec<PathBuf> = found.filter_map(Result::ok).collect();
             if found.is_empty() && !pattern.contains(['*', '?', '[']) {
-                // A name without patterns is meant: reading it says what is wrong.
+                // A literal path must exist. Keep it, so that reading it reports the error.
                 found.push(PathBuf::from(pattern));
             }
             paths.extend(found);
@@ -97,8 +93,8 @@ impl RuleFiles {
         Ok(paths)
     }
 
-    /// Reads the files and puts their groups in force; `always`, or if they say something new. A node without the setting changes
-    /// nothing.
+    /// Reads the files and proposes their groups if they changed or `force` is set. Does nothing if `rule_files` is
+    /// empty.
     pub async fn load(&self, client: &Client, always: bool) -> Result<(), Error> {
         if self.patterns.is_empty() {
             self.metrics.reloaded(Some(client.meta.clock.now_ms()));
@@ -108,21 +104,21 @@ impl RuleFiles {
         match &loaded {
             Ok(()) => self.metrics.reloaded(Some(client.meta.clock.now_ms())),
             Err(e) if e.kind == Kind::Invalid => {
-                tracing::error!(error = %e, "rule files are wrong, the rules stay as they were");
+                tracing::error!(error = %e, "invalid rule files, keeping the current rules");
                 self.metrics.reloaded(None);
             }
-            Err(e) => tracing::debug!(error = %e, "rule files are not in force yet"),
+            Err(e) => tracing::debug!(error = %e, "cannot load rule files yet"),
         }
         loaded
     }
 
-    /// Reads the configuration again, and the rule files: if anything in them is wrong, nothing changes.
+    /// Reloads the configuration and the rule files. If either is invalid, nothing changes.
     pub async fn reload(&self, config: &LiveConfig, client: &Client) -> Result<(), Error> {
         let config = config.clone();
         let read = tokio::task::spawn_blocking(move || config.read_again()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading the configuration stopped unexpectedly"))?;
         let again = read.map_err(|e| {
-            tracing::error!(error = %e, "the configuration is wrong, all settings stay as they were");
+            tracing::error!(error = %e, "invalid configuration, keeping the current settings");
             self.metrics.reloaded(None);
             Error::new(Kind::Invalid, e.to_string())
         })?;
@@ -152,7 +148,7 @@ impl RuleFiles {
         }
         let proposed = client.propose(&files).await?;
         proposed.map_err(|refusal| Error::new(Kind::Invalid, refusal.to_string()))?;
-        tracing::info!(groups = count, "rule files are in force");
+        tracing::info!(groups = count, "rule files loaded");
         Ok(())
     }
 }

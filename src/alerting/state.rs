@@ -1,10 +1,17 @@
-//! The replicated state: who lives, which groups of rules there are, what was decided of them.
+//! The replicated state: live nodes, rule groups and their decided results.
 //!
-//! *Invariants:* pure: equal commands in equal order give equal states. A step is decided once: a decision names the version and the
-//! position that it was computed from, and is refused once either has changed. Slots of a group follow each other on its grid;
-//! each exception is a [`Jump`] that the state shows. No clock is read: the time is what nodes said with their pulses.
+//! *Terms:* a *position* is a slot and a step within it; a *gap* is a run of skipped slots.
 //!
-//! *Not here:* bytes of commands (`command`) and of rules (`delta`), evaluating (`evaluation`).
+//! *Flow:* `define` installs groups, `decide` advances a group by one step, and `skip_slots` advances it over a gap.
+//!
+//! *Invariants:*
+//! - The state is deterministic: the same commands in the same order give the same state.
+//! - A step is decided once. A decision names the version and position it was computed from, and is rejected if either
+//!   has changed.
+//! - A group's slots are consecutive on its grid, except where a [`SlotGap`] is recorded.
+//! - No clock is read. Time comes from the nodes' pulses.
+//!
+//! *Not here:* encoding commands (`command`) and rule state (`delta`), evaluating (`evaluation`).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -19,13 +26,13 @@ use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTimes, Alerts, alert_series};
 use crate::rules::file::{Rule, RuleKind};
 
-/// How far a slot may be ahead of the time that most nodes say it is, milliseconds.
+/// How far a decided slot may be ahead of the median of the nodes' clocks.
 const AHEAD_MS: i64 = 5_000;
 
-/// For how long a pulse shows that a node lives, milliseconds.
+/// How long a pulse counts as proof that a node is alive.
 const FRESH_MS: i64 = 5_000;
 
-/// After an outage of this length queries find nothing, as they look back no further, milliseconds.
+/// The query lookback. After a longer outage, queries find no samples.
 const BLIND_MS: i64 = 5 * 60_000;
 
 /// Everything the alerting group replicates.
@@ -33,132 +40,122 @@ const BLIND_MS: i64 = 5 * 60_000;
 pub struct State {
     /// Index of the last entry applied.
     pub applied: u64,
-    /// Nodes that give signs of life.
+    /// The latest pulse of each live node.
     pub nodes: BTreeMap<NodeId, Pulse>,
-    /// What each node last proposed of its rule files, as a digest.
+    /// The digest of the rule files that each node last proposed.
     pub files: BTreeMap<NodeId, u128>,
-    /// The groups.
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
-    /// Parts of decisions that are on their way.
+    /// Parts of decisions that are not complete yet.
     pub parts: BTreeMap<GroupKey, Parts>,
-    /// Which replicas of senders count.
+    /// The elected replica of each HA cluster.
     pub elected: BTreeMap<SenderCluster, Elected>,
 }
 
-/// A sign of life.
+/// A node's periodic report that it is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pulse {
-    /// Its entry.
+    /// Log index of the pulse.
     pub entry: u64,
-    /// The node's wall clock, milliseconds.
+    /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
-    /// The cluster's time, as the node knew it.
+    /// The node's estimate of cluster time.
     pub now_ms: i64,
-    /// Since when all shards have answered the node, by the cluster's time.
+    /// The cluster time since which all shards have been available to the node.
     pub whole_since_ms: i64,
 }
 
-/// A group of rules.
+/// The definition and evaluation state of a rule group.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RuleGroup {
-    /// What it does.
     pub definition: Arc<Definition>,
-    /// The entry that defined it.
+    /// Log index of the entry that set the definition.
     pub version: u64,
     /// The last step that was decided.
     pub position: Option<Position>,
-    /// The last time that slots were left out.
+    /// The most recent run of skipped slots.
     pub jump: Option<Jump>,
-    /// Slots that were left out, ever.
+    /// Total number of skipped slots.
     pub missed: u64,
-    /// Its rules, in order.
+    /// One state per rule, in definition order.
     pub rules: Vec<RuleState>,
-    /// Series of rules that it has no more; the next decision ends them.
+    /// Series of removed rules. The next decision marks them stale.
     pub leaving: Vec<Labels>,
-    /// What happened to its alerts.
     pub log: Log,
 }
 
-/// A place in the sequence of steps.
+/// Identifies one step of one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The slot, milliseconds.
+    /// Evaluation time, in milliseconds.
     pub slot: i64,
-    /// The step within it.
     pub step: u32,
 }
 
-/// Slots that were left out.
+/// A run of skipped slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Jump {
-    /// The last slot before.
+    /// The last slot before the gap.
     pub from: i64,
-    /// The last one that was left out.
+    /// The last skipped slot.
     pub to: i64,
 }
 
-/// What is known of a rule.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuleState {
-    /// The slot of its last evaluation.
+    /// The slot of the last evaluation.
     pub evaluated_at: Option<i64>,
-    /// How long that took, microseconds.
+    /// Duration of the last evaluation, in microseconds.
     pub took_us: u64,
-    /// Why it failed.
+    /// The error, if the last evaluation failed.
     pub error: Option<String>,
-    /// The time of its newest samples, milliseconds.
+    /// Timestamp of the newest samples, in milliseconds.
     pub written_t: Option<i64>,
     /// The series of a recording rule, with their newest values.
     pub series: Vec<(Labels, Sample)>,
     /// The alerts of an alerting rule.
     pub alerts: BTreeMap<Labels, Alert>,
-    /// Series that end at the time of the newest samples.
+    /// Series that get a stale marker at `written_t`.
     pub ended: Vec<Labels>,
 }
 
-/// An alert.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Alert {
-    /// When it changed.
     pub times: AlertTimes,
-    /// Labels of the query's result.
+    /// Labels of the query result that triggered the alert.
     pub result: Labels,
-    /// Its value.
     pub value: Sample,
 }
 
-/// Why a command changed nothing.
+/// The reason a command was rejected without changing the state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// There is no such group.
-    #[error("the group of rules is gone")]
+    #[error("the rule group no longer exists")]
     Gone,
-    /// Somebody else decided meanwhile, or the rules are other ones.
-    #[error("it builds on a state that is not the newest")]
+    /// Another decision was applied first, or the definition changed.
+    #[error("the command is based on an outdated state")]
     Stale,
-    /// It is not time yet.
-    #[error("its slot is in the future")]
+    #[error("the slot is in the future")]
     Ahead,
-    /// It contradicts itself.
+    /// The command is malformed, inconsistent or over a limit.
     #[error("{0}")]
     Invalid(String),
 }
 
 impl RuleState {
-    /// Its alerts with their times.
     pub fn alert_times(&self) -> Alerts {
         self.alerts.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect()
     }
 }
 
 impl RuleGroup {
-    /// Whether queries at a slot may miss what is there: after a long outage senders deliver the oldest samples first.
+    /// Whether queries at `slot` may miss recent samples: after a long outage, senders deliver their oldest samples
+    /// first.
     pub fn is_blind(&self, slot: i64) -> bool {
         self.jump.is_some_and(|jump| jump.to - jump.from > BLIND_MS && slot - jump.to <= BLIND_MS)
     }
 
-    /// The alerts of a rule before its next evaluation. Slots that were left out do not count for `for`, as in Prometheus after a
-    /// restart.
+    /// The alerts of a rule going into its next evaluation. Skipped slots do not count towards `for`, as in Prometheus
+    /// after a restart.
     pub fn alerts_before(&self, rule: usize) -> Cow<'_, BTreeMap<Labels, Alert>> {
         let (rule, mut alerts) = (&self.rules[rule], Cow::Borrowed(&self.rules[rule].alerts));
         if let Some((jump, last)) = self.jump.zip(rule.evaluated_at).filter(|(jump, last)| *last < jump.to) {
@@ -168,7 +165,7 @@ impl RuleGroup {
         alerts
     }
 
-    /// The position after the last one; `None` before the first.
+    /// The next position to decide, or `None` before the first decision.
     pub fn next(&self, key: &GroupKey) -> Option<Position> {
         let last = self.position?;
         Some(match last.step < self.definition.last_step() {
@@ -189,14 +186,14 @@ impl RuleGroup {
         self.position = Some(at);
     }
 
-    /// The group once the results of a step are decided.
+    /// Returns a copy of the group with the results of a step applied.
     pub fn decided(&self, at: Position, rules: Vec<RuleState>) -> Self {
         let mut group = self.clone();
         group.take(at, rules);
         group
     }
 
-    /// The rules of a step that all failed for the same reason.
+    /// Returns results in which every rule of the step failed with `reason`.
     pub fn failed(&self, at: Position, why: &str) -> Vec<RuleState> {
         let failed = |rule: usize| {
             let (ended, alerts) = (Vec::new(), self.alerts_before(rule).into_owned());
@@ -211,7 +208,7 @@ impl RuleGroup {
         self.definition.step(at.step).map(failed).collect()
     }
 
-    /// The samples that a rule has, apart from their time.
+    /// The current samples of a rule, without their timestamp.
     pub fn samples_of(&self, rule: usize) -> Vec<(Labels, Sample)> {
         let (definition, state) = (&self.definition.group.rules[rule], &self.rules[rule]);
         match &definition.kind {
@@ -224,42 +221,42 @@ impl RuleGroup {
         }
     }
 
-    /// Whether a decision may follow the last one.
+    /// Checks that a decision was computed from the current state.
     fn check(&self, version: u64, based_on: Option<Position>) -> Result<(), Refusal> {
         if self.version == version && self.position == based_on { Ok(()) } else { Err(Refusal::Stale) }
     }
 }
 
 impl State {
-    /// The time that most nodes say it is; `None` while none does.
+    /// The median of the nodes' wall clocks, or `None` if there are no pulses.
     pub fn now_ms(&self) -> Option<i64> {
         let mut clocks: Vec<i64> = self.nodes.values().map(|pulse| pulse.wall_ms).collect();
         clocks.sort_unstable();
         clocks.get(clocks.len().checked_sub(1)? / 2).copied()
     }
 
-    /// Since when a node that lives `now` has been answered by all shards: slots before that have no samples. `None` if no pulse is
-    /// new: those from before a restart say nothing of the time since.
+    /// The earliest time since which a live node has had all shards available. Earlier slots have no samples. Returns
+    /// `None` if no pulse is fresh: pulses from before a restart do not cover the time since.
     pub fn whole_since_ms(&self, now: i64) -> Option<i64> {
         let living = self.nodes.values().filter(|pulse| pulse.now_ms >= now - FRESH_MS);
         living.map(|pulse| pulse.whole_since_ms).min()
     }
 
-    /// From when on a node may say that all shards answer, if it has not known it until `now`: since others that live have known it. After
-    /// a rolling restart nobody would know of the time before.
+    /// The start of availability to report for a node that has only `now` found all shards available. It inherits the
+    /// earliest time from the live nodes; otherwise a rolling restart would look like an outage.
     pub fn whole_from_ms(&self, now: i64) -> i64 {
-        // Nodes that do not know it say that it is so from their pulse on.
+        // A node that has not confirmed availability reports the time of its pulse.
         let knows = |pulse: &&Pulse| pulse.now_ms >= now - FRESH_MS && pulse.whole_since_ms < pulse.now_ms;
         self.nodes.values().filter(knows).map(|pulse| pulse.whole_since_ms).min().map_or(now, |since| since.min(now))
     }
 
-    /// Whether all nodes have given a sign of life lately. A silent node may know of an earlier time at which the shards answered
-    /// than nodes that have just started. It reports again, or its entry is removed.
+    /// Whether every node has a fresh pulse. A node without one may have an earlier start of availability than nodes
+    /// that have just started. It will either pulse again or be evicted.
     pub fn has_heard_all(&self, now: i64) -> bool {
         self.nodes.values().all(|pulse| pulse.now_ms >= now - FRESH_MS)
     }
 
-    /// A group that a decision is about, if the decision is computed from its newest state.
+    /// Returns the group that a decision applies to, provided the decision is based on its current state.
     pub(super) fn deciding(
         &self,
         key: &GroupKey,
@@ -271,7 +268,7 @@ impl State {
         Ok(group)
     }
 
-    /// Takes the results of a step.
+    /// Applies the results of a step.
     pub(super) fn decide(&mut self, key: &GroupKey, at: Position, rules: Vec<RuleState>) -> Result<(), Refusal> {
         if self.now_ms().is_none_or(|now| at.slot > now.saturating_add(AHEAD_MS)) {
             return Err(Refusal::Ahead);
@@ -283,27 +280,27 @@ impl State {
         };
         let range = group.definition.step(at.step);
         if !is_next || range.len() != rules.len() {
-            return Err(Refusal::Invalid(format!("step {} of slot {} does not come next", at.step, at.slot)));
+            return Err(Refusal::Invalid(format!("step {} of slot {} is out of order", at.step, at.slot)));
         }
         Arc::make_mut(group).take(at, rules);
         self.parts.remove(key);
         Ok(())
     }
 
-    /// Notes who was told of alerts of a group.
+    /// Appends a notification attempt to a group's event log.
     pub(super) fn report(&mut self, key: &GroupKey, told: Told) -> Result<(), Refusal> {
         let group = self.groups.get_mut(key).ok_or(Refusal::Gone)?;
         Arc::make_mut(group).log.push(Event::Told(told));
         Ok(())
     }
 
-    /// Leaves slots out, up to and including `to`.
+    /// Skips slots up to and including `to`.
     pub(super) fn jump(&mut self, key: &GroupKey, to: i64) -> Result<(), Refusal> {
         let group = self.groups.get_mut(key).ok_or(Refusal::Gone)?;
         let (grid, last) = (key.grid(&group.definition), group.definition.last_step());
         let from = group.position.map(|position| position.slot);
         let Some(from) = from.filter(|from| *from < to && grid.is_slot(to)) else {
-            return Err(Refusal::Invalid(format!("slot {to} does not come later")));
+            return Err(Refusal::Invalid(format!("cannot skip to {to}: not a later slot of the group")));
         };
         let group = Arc::make_mut(group);
         group.missed += ((to - from) / group.definition.interval_ms).max(1).unsigned_abs();
@@ -313,8 +310,8 @@ impl State {
         Ok(())
     }
 
-    /// Replaces the groups that are `replaced` by `new` ones. Groups that are the same go on undisturbed; rules that were moved,
-    /// renamed or changed a little take their state with them.
+    /// Replaces the groups matching `replaced` with `new`. Unchanged groups are left untouched. A rule keeps its state
+    /// if it moves, its group is renamed, or it is edited without changing its name and labels.
     pub(super) fn define(
         &mut self,
         version: u64,
@@ -361,7 +358,7 @@ impl State {
 }
 
 impl State {
-    /// The alerts that equal rules have in the tenant's other groups, for each rule of a definition.
+    /// For each rule of a definition, returns the alerts of an identical rule in the tenant's other groups.
     pub(super) fn alerts_elsewhere(&self, key: &GroupKey, definition: &Definition) -> Vec<BTreeMap<Labels, Alert>> {
         let identity = |definition: &Definition, rule: &Rule| Identity::of(&key.tenant, definition, rule, true);
         let others = self.groups.iter().filter(|(other, _)| other.tenant == key.tenant && *other != key);
@@ -376,7 +373,7 @@ impl State {
         definition.group.rules.iter().map(|rule| alerts(rule).unwrap_or_default()).collect()
     }
 
-    /// Gives alerts to the rules of a group that were never evaluated.
+    /// Seeds the alerts of those rules in a group that have never been evaluated.
     pub(super) fn adopt(&mut self, key: &GroupKey, alerts: Vec<BTreeMap<Labels, Alert>>) {
         let Some(group) = self.groups.get_mut(key) else { return };
         for (rule, alerts) in Arc::make_mut(group).rules.iter_mut().zip(alerts) {
@@ -387,19 +384,18 @@ impl State {
     }
 }
 
-/// A rule that was replaced.
 struct Left {
     key: GroupKey,
     group: Arc<RuleGroup>,
     rule: usize,
 }
 
-/// What a rule is recognised by.
+/// The key that matches a new rule to a replaced one.
 #[derive(PartialEq, Eq, Hash)]
 struct Identity(Vec<u8>);
 
 impl Identity {
-    /// With its query and times, or only by its name and labels.
+    /// Covers the whole rule if `exactly`, otherwise only its kind, name and labels.
     fn of(tenant: &TenantId, definition: &Definition, rule: &Rule, exactly: bool) -> Self {
         let labels = labels_of(&definition.group, rule);
         let kind = matches!(rule.kind, RuleKind::Alert(_));
@@ -411,7 +407,7 @@ impl Identity {
     }
 }
 
-/// States of rules that were replaced, until others take them.
+/// The states of replaced rules, which new rules can inherit.
 struct Heirs {
     left: Vec<Option<Left>>,
     by_identity: HashMap<Identity, Vec<usize>>,
@@ -430,7 +426,7 @@ impl Heirs {
         Self { left: left.into_iter().map(Some).collect(), by_identity }
     }
 
-    /// The state of such a rule, of the same group if there is one.
+    /// Takes the state of a matching rule, preferring one from the same group.
     fn take(&mut self, identity: &Identity, key: &GroupKey) -> Option<RuleState> {
         let there: Vec<usize> =
             self.by_identity.get(identity)?.iter().copied().filter(|at| self.left[*at].is_some()).collect();
@@ -439,7 +435,7 @@ impl Heirs {
         self.left[at].take().map(|left| left.group.rules[left.rule].clone())
     }
 
-    /// Series of rules of a group that nobody took.
+    /// The series of a group's replaced rules whose state was not inherited.
     fn series_left(&self, key: &GroupKey) -> Vec<Labels> {
         let left = self.left.iter().flatten().filter(|left| left.key == *key);
         left.flat_map(|left| left.group.samples_of(left.rule)).map(|(labels, _)| labels).collect()

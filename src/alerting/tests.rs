@@ -1,4 +1,5 @@
-//! The state machine of rules and alerts: what is decided once, and what outlives changes of rules, snapshots and releases.
+//! Tests of the alerting state machine: steps are decided once, and state survives rule changes, snapshots and
+//! upgrades.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +37,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A group that one node evaluates, at `NOW`.
+    /// A state machine with the rule file `text` and one node that pulsed at `NOW`.
     fn new(text: &str) -> Self {
         let shared = Shared::default();
         let mut bench = Self { machine: Machine::new(shared.clone()), shared, index: 0, entries: Vec::new() };
@@ -65,7 +66,7 @@ impl Bench {
         self.run(&SetFiles { node: NodeId(1), digest: 7, groups }).unwrap();
     }
 
-    /// Decides the next step of a group, with values that its slot makes.
+    /// Decides the next step of a group, with values derived from the slot.
     fn step(&mut self, key: &GroupKey) -> Result<(), Refusal> {
         let group = self.shared.group(key).unwrap();
         let grid = key.grid(&group.definition);
@@ -121,7 +122,7 @@ fn a_step_is_decided_once_and_in_its_order() {
     assert_eq!(first.next(&key), Some(Position { slot: at.slot, step: 1 }));
     let wrong = Position { slot: at.slot + 15_000, step: 0 };
     let skipped = Decide::new(base(&key, &first), &first, wrong, &results(&first, wrong));
-    assert!(matches!(bench.run(&skipped), Err(Refusal::Invalid(_))), "a step is left out");
+    assert!(matches!(bench.run(&skipped), Err(Refusal::Invalid(_))), "a step is skipped");
     bench.step(&key).unwrap();
     bench.beat(1, at.slot);
     assert_eq!(bench.step(&key), Err(Refusal::Ahead), "the next slot has not come");
@@ -139,7 +140,7 @@ fn slots_are_left_out_only_in_words() {
     (0..2).for_each(|_| bench.step(&key).unwrap());
     let group = bench.shared.group(&key).unwrap();
     let from = group.position.unwrap().slot;
-    assert!(bench.run(&Skip { base: base(&key, &group), to: from + 7_000 }).is_err(), "no slot");
+    assert!(bench.run(&Skip { base: base(&key, &group), to: from + 7_000 }).is_err(), "not on the grid");
     bench.run(&Skip { base: base(&key, &group), to: from + 150_000 }).unwrap();
     let group = bench.shared.group(&key).unwrap();
     assert_eq!((group.missed, group.next(&key).unwrap().slot), (10, from + 165_000));
@@ -156,7 +157,7 @@ fn rules_take_their_state_with_them() {
     bench.files("other", &RULES.replace("name: g", "name: h").replace("summary: s", "summary: t"));
     assert!(bench.shared.group(&old).is_none());
     let moved = bench.shared.group(&key("other", "h")).unwrap();
-    assert_eq!(moved.rules, before.rules, "file, group and an annotation are other ones");
+    assert_eq!(moved.rules, before.rules, "state survives a new file, group name and annotation");
     bench.files("other", "groups:\n- name: h\n  rules:\n  - {record: b, expr: a * 2}\n");
     let group = bench.shared.group(&key("other", "h")).unwrap();
     assert_eq!(group.rules[0], before.rules[1]);
@@ -172,19 +173,19 @@ fn a_group_with_a_new_name_takes_the_alerts_over() {
     let own = |name: &str| GroupKey { origin: Origin::Api, ..key("team", name) };
     let set = |name: &str| SetGroup { key: own(name), definition: (*group.definition).clone() };
     bench.run(&set("old")).unwrap();
-    assert!(bench.shared.group(&own("old")).unwrap().rules[2].alerts.is_empty(), "a release before did so");
+    assert!(bench.shared.group(&own("old")).unwrap().rules[2].alerts.is_empty(), "SetGroup inherits nothing");
     bench.run(&AdoptGroup(set("new"))).unwrap();
     let entry = bench.entries.last().cloned().unwrap();
     let adopted = bench.shared.group(&own("new")).unwrap();
     assert_eq!(adopted.rules[2].alerts, group.rules[2].alerts);
-    assert!(!adopted.rules[2].alerts.is_empty() && adopted.rules[0] == RuleState::default(), "series are its own");
+    assert!(!adopted.rules[2].alerts.is_empty() && adopted.rules[0] == RuleState::default(), "only alerts move");
     bench.step(&own("new")).unwrap();
     bench.step(&own("new")).unwrap();
     let evaluated = bench.shared.group(&own("new")).unwrap();
     let mut other = set("new");
     other.definition.interval_ms += 1;
     bench.run(&AdoptGroup(other)).unwrap();
-    assert_eq!(bench.shared.group(&own("new")).unwrap().rules, evaluated.rules, "it had these rules before");
+    assert_eq!(bench.shared.group(&own("new")).unwrap().rules, evaluated.rules, "existing rules keep state");
     assert_eq!(golden_list("alerting_adopted_1.bin", &[&entry]), [entry]);
 }
 
@@ -221,11 +222,11 @@ fn a_large_decision_is_taken_as_a_whole_once_all_of_its_parts_have_come() {
     old.iter().for_each(|part| bench.run(part).unwrap());
     bench.run(&new[0]).unwrap();
     assert_eq!(bench.run(&old[1]), Err(Refusal::Stale), "another attempt has begun");
-    assert_eq!(bench.run(&new[2]), Err(Refusal::Stale), "one is missing");
+    assert_eq!(bench.run(&new[2]), Err(Refusal::Stale), "a part is missing");
     assert_eq!(*bench.restored().read(), *bench.shared.read());
     let mut snapshot = Vec::new();
     bench.machine.snapshot().unwrap()(&mut snapshot).unwrap();
-    assert_eq!(bench.run(&old_end), Err(Refusal::Stale), "it leaves the parts of the other one alone");
+    assert_eq!(bench.run(&old_end), Err(Refusal::Stale), "the old attempt is superseded");
     new[..2].iter().for_each(|part| bench.run(part).unwrap());
     new[1..].iter().for_each(|part| bench.run(part).unwrap());
     let entries = [new[0].encode(), end.encode()];
@@ -263,7 +264,7 @@ fn a_group_remembers_what_happened_to_its_alerts() {
     let gone = Event::Changed { at: at.slot, labels, state: AlertState::Inactive };
     assert_eq!(happened(&bench), [pending, Event::Told(told(None)), gone]);
     (0..300).for_each(|_| bench.run(&Report { key: key.clone(), told: told(None) }).unwrap());
-    assert_eq!(happened(&bench), vec![Event::Told(told(None)); 256], "the oldest go");
+    assert_eq!(happened(&bench), vec![Event::Told(told(None)); 256], "the oldest events are dropped");
 }
 
 #[test]
@@ -291,7 +292,7 @@ fn silent_nodes_and_wrong_clocks_own_nothing() {
 fn nodes_that_have_just_started_do_not_speak_for_the_others() {
     let mut bench = Bench::new(RULES);
     let beat = |bench: &mut Bench, node: u64, now_ms: i64, whole_since_ms: i64| {
-        // A wall clock says nothing of who lives.
+        // Liveness does not depend on the wall clock.
         bench.run(&Beat { node: NodeId(node), wall_ms: now_ms - 300_000, now_ms, whole_since_ms }).unwrap();
     };
     beat(&mut bench, 1, NOW, NOW - 3_600_000);
@@ -300,16 +301,16 @@ fn nodes_that_have_just_started_do_not_speak_for_the_others() {
         let state = bench.shared.read();
         (state.whole_since_ms(now), state.has_heard_all(now))
     };
-    assert_eq!(known(&bench, NOW + 6_000), (Some(NOW + 5_000), false), "the first may know more");
+    assert_eq!(known(&bench, NOW + 6_000), (Some(NOW + 5_000), false), "node 1 has no fresh pulse");
     beat(&mut bench, 1, NOW + 7_000, NOW - 3_600_000);
     assert_eq!(known(&bench, NOW + 7_000), (Some(NOW - 3_600_000), true));
     assert_eq!(known(&bench, NOW + 60_000), (None, false));
-    // What it says once shards answer it.
+    // The time a node reports once its shards become available.
     let from = |bench: &Bench, now: i64| bench.shared.read().whole_from_ms(now);
-    assert_eq!(from(&bench, NOW + 8_000), NOW - 3_600_000, "as long as another one knows");
+    assert_eq!(from(&bench, NOW + 8_000), NOW - 3_600_000, "inherited from a live node");
     assert_eq!(from(&bench, NOW + 60_000), NOW + 60_000);
     (1..=2).for_each(|node| beat(&mut bench, node, NOW + 61_000, NOW + 61_000));
-    assert_eq!(from(&bench, NOW + 62_000), NOW + 62_000, "they do not know it either");
+    assert_eq!(from(&bench, NOW + 62_000), NOW + 62_000, "no node has confirmed availability");
 }
 
 #[test]
@@ -334,10 +335,10 @@ fn entries_and_snapshots_of_released_nodes_are_read() {
     let kept = golden_list("alerting_snapshot_1.bin", &[snapshot]);
     machine.restore(&mut &kept[0][..]).unwrap();
     assert_eq!(*shared.read(), *bench.shared.read());
-    // A step that there is not has no rules.
+    // A step that does not exist has no rules.
     let steps = [0, 1, 2, 9].map(|step| group.definition.step(step));
     assert_eq!(steps, [0..1, 1..3, 3..3, 3..3]);
-    // Whatever is cut off is refused, and changes nothing that matters: no entry ends the process.
+    // A truncated entry must be rejected without a panic.
     for entry in &bench.entries {
         (2..entry.len()).for_each(|end| drop(machine.apply(99, &entry.slice(..end))));
     }

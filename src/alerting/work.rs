@@ -1,9 +1,17 @@
-//! What the owner of a group of rules does: slot by slot it evaluates, has the results decided, writes them, and tells.
+//! The owner's evaluation loop for one rule group.
 //!
-//! *Invariants:* it begins by reading the state, and by writing the last decision again: whoever made it may have died before. After
-//! a refusal or a lost answer it begins anew. It may be aborted at any moment.
+//! *Terms:* an *outage* is a period in which no node had all shards available.
 //!
-//! *Not here:* who is the owner (`owners`, `ruler`).
+//! *Flow:*
+//! 1. Wait for the next slot. Skip slots that are too old or fall in an outage.
+//! 2. Evaluate a step, propose the results, and write them once they are decided.
+//! 3. After the last step of the newest slot, queue notifications.
+//!
+//! *Invariants:* the loop starts by reading the state and rewriting the samples of the last decision, because the
+//! previous owner may have died before writing them. It restarts after a rejection or a lost reply. It can be aborted
+//! at any point.
+//!
+//! *Not here:* choosing the owner (`owners`, `ruler`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -28,58 +36,51 @@ use crate::meta::protocol;
 use crate::promql::ParseOptions;
 use crate::rules::compiled::CompiledRule;
 
-/// How long to wait after something did not work.
 const RETRY: Duration = Duration::from_millis(500);
-/// Sleeps while a slot is awaited end at multiples of this, milliseconds: the cluster's time may be corrected meanwhile.
+/// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const SLEEP_MS: i64 = 10_000;
-/// A slot may wait for the next multiple of this share of its interval, and of no more milliseconds than this. Groups then share
-/// the wake-ups and the syncs of the log, which is most of what a small group takes.
+/// Evaluation starts are rounded up to a multiple of the interval divided by the first value, capped at the second in
+/// milliseconds. Groups then share wake-ups and log syncs, which dominate the cost of a small group.
 const SLACK: (i64, i64) = (30, 1000);
-/// How often to look for a new pulse when a slot has come, milliseconds.
+/// How often to check for a fresh pulse once a slot is due.
 const PULSE_LOOK_MS: i64 = 100;
-/// Slots that were missed are made up for if they are not longer ago, milliseconds.
+/// Missed slots up to this age are still evaluated.
 const CATCH_UP_MS: i64 = 10 * 60_000;
-/// After all shards were away for longer, the slots of that time are left out: senders bring its samples later, and queries would
-/// find none, milliseconds.
+/// Slots that precede the end of an outage by more than this are skipped. Senders deliver those samples later, so
+/// queries would find nothing.
 const OUTAGE_MS: i64 = 10_000;
-/// How long senders may take, once shards answer again, to bring what they could not before, milliseconds.
+/// Time allowed after an outage for senders to deliver their backlog.
 const CATCHING_UP_MS: i64 = 10_000;
 
-/// From how late an evaluation on the log says so, milliseconds.
+/// An evaluation that is this late logs a warning.
 const LATE_MS: i64 = 60_000;
 
-/// Most bytes that the results of a step may take: in one entry of the log, and in parts.
+/// Size limits for the results of a step: as a single log entry, and split into parts.
 const MOST_BYTES: [usize; 2] = [32 << 20, 512 << 20];
 
-/// Results that take more bytes are decided in parts.
+/// Larger results are split into parts of this size.
 pub const PART_BYTES: usize = 1 << 20;
 
-/// Everything that groups are evaluated with.
+/// The dependencies shared by all rule group tasks.
 pub struct Tools {
-    /// The way to the alerting group.
     pub client: Client,
-    /// Computes results.
     pub evaluator: Arc<Evaluator>,
-    /// Writes them.
     pub writer: Writer,
-    /// Tells of alerts.
     pub notifier: Arc<Notifier>,
-    /// The cluster's time.
+    /// Provides cluster time.
     pub clock: Arc<dyn Clock>,
-    /// How queries are parsed.
     pub parse: ParseOptions,
-    /// Says that groups were defined, changed or removed.
+    /// Signals that groups were added, changed or removed.
     pub redefined: watch::Sender<()>,
-    /// Figures.
     pub metrics: Metrics,
-    /// From how many bytes on results are decided in parts: [`PART_BYTES`].
+    /// The size above which results are split, normally [`PART_BYTES`].
     pub part_bytes: usize,
 }
 
-/// A way to evaluate a group until it is gone.
+/// A function that evaluates a group until it is deleted.
 pub type Work = fn(Arc<Tools>, GroupKey) -> BoxFuture<'static, ()>;
 
-/// Evaluates a group until it is gone. Dropping it is safe at any moment.
+/// Evaluates a group until it is deleted. The future can be dropped at any point.
 pub fn work(tools: Arc<Tools>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = tools.begin(&key).await {
@@ -93,11 +94,11 @@ pub fn work(tools: Arc<Tools>, key: GroupKey) -> BoxFuture<'static, ()> {
 }
 
 impl Tools {
-    /// Reads what was decided of a group last, with its rules; `None` if it is gone.
+    /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
     pub(crate) async fn begin(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
         loop {
             if let Err(e) = self.client.barrier().await {
-                tracing::debug!(group = key.label(), error = %e, "the state of rules cannot be read yet");
+                tracing::debug!(group = key.label(), error = %e, "cannot read the rule group's state yet");
                 tokio::time::sleep(RETRY).await;
                 continue;
             }
@@ -116,14 +117,14 @@ impl Tools {
         }
     }
 
-    /// Goes on from a state that was just read, until it is not the newest any more.
+    /// Evaluates from a freshly read state until that state is outdated. Backs off after a failure.
     pub(crate) async fn go_on(&self, key: &GroupKey, group: Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         if !self.decide_on(key, group, rules).await {
             tokio::time::sleep(RETRY).await;
         }
     }
 
-    /// Has step after step decided; whether it ended without a failure.
+    /// Evaluates and proposes consecutive steps. Returns `false` if it stopped because of a failure.
     async fn decide_on(&self, key: &GroupKey, mut group: Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) -> bool {
         let (grid, mut refused, mut late_at) = (key.grid(&group.definition), BTreeMap::new(), None);
         loop {
@@ -134,7 +135,7 @@ impl Tools {
             }
             let base = Base { key: key.clone(), version: group.version, position: group.position };
             if let Some(to) = self.skip_to(key, &group, at) {
-                tracing::warn!(group = key.label(), from = at.slot, to, "evaluations are skipped");
+                tracing::warn!(group = key.label(), from = at.slot, to, "skipping rule evaluations");
                 return matches!(self.client.propose(&Skip { base, to }).await, Ok(Ok(())));
             }
             let results = match self.evaluator.step(key, &group, rules, at).await {
@@ -154,11 +155,11 @@ impl Tools {
             match self.decide(&decision).await {
                 Ok(Ok(())) => {}
                 Ok(Err(refusal)) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, %refusal, "results are not taken");
+                    tracing::debug!(group = key.label(), slot = at.slot, %refusal, "rule results were rejected");
                     return false;
                 }
                 Err(e) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, error = %e, "results are not decided");
+                    tracing::debug!(group = key.label(), slot = at.slot, error = %e, "cannot propose rule results");
                     return false;
                 }
             }
@@ -177,7 +178,7 @@ impl Tools {
         }
     }
 
-    /// Whether all nodes know parts of decisions.
+    /// Whether all nodes support decisions that are split into parts.
     fn decides_in_parts(&self) -> bool {
         self.client.meta.views.current().protocol_level() >= protocol::DECISIONS_IN_PARTS
     }
@@ -196,7 +197,7 @@ impl Tools {
         self.client.propose(&end).await
     }
 
-    /// Waits for a slot; `false` if the group has changed meanwhile.
+    /// Waits until a slot is due. Returns `false` if the group's definition changed in the meantime.
     async fn wait(&self, key: &GroupKey, group: &RuleGroup, at: Position) -> bool {
         let mut redefined = self.redefined.subscribe();
         let due = due(at.slot, group.definition.interval_ms);
@@ -211,26 +212,27 @@ impl Tools {
             }
             let nap = left.max(PULSE_LOOK_MS).min(SLEEP_MS - now.rem_euclid(SLEEP_MS));
             let nap = Duration::from_millis(nap.unsigned_abs());
-            // Either way the group is looked at again.
+            // Both a timeout and a redefinition lead to another check.
             let _ = tokio::time::timeout(nap, redefined.changed()).await;
         }
     }
 
-    /// Whether shards took samples at the time of a slot; `None` while nodes may know that which have not said so yet.
+    /// Whether the shards were accepting samples at `slot`. Returns `None` while an outstanding pulse could change the
+    /// result.
     fn has_samples(&self, slot: i64, now: i64) -> Option<bool> {
         let state = self.client.state.read();
         let has = slot > state.whole_since_ms(now)? - OUTAGE_MS;
         (has || state.has_heard_all(now)).then_some(has)
     }
 
-    /// Whether there was no outage since the last slot of a group, or senders have had time to bring its samples.
+    /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
     fn have_caught_up(&self, group: &RuleGroup, now: i64) -> bool {
         let Some(last) = group.position else { return true };
         let since = self.client.state.read().whole_since_ms(now);
         since.is_some_and(|since| last.slot >= since || now >= since + CATCHING_UP_MS)
     }
 
-    /// Up to which slot evaluations are skipped before the one that would come next.
+    /// The last slot to skip, or `None` if `at` should be evaluated.
     fn skip_to(&self, key: &GroupKey, group: &RuleGroup, at: Position) -> Option<i64> {
         if at.step != 0 || group.position.is_none() {
             return None;
@@ -245,13 +247,13 @@ impl Tools {
     }
 }
 
-/// When the evaluation of a slot begins, milliseconds.
+/// The time at which the evaluation of a slot starts, in milliseconds.
 fn due(slot: i64, interval_ms: i64) -> i64 {
     let slack = (interval_ms / SLACK.0).clamp(1, SLACK.1);
     slot.saturating_add(slack - 1).div_euclid(slack) * slack
 }
 
-/// Has rules fail whose last results no shard took: what reads them finds nothing.
+/// Marks rules as failed if the shards rejected their previous results, because queries will not find those samples.
 fn with_refusals(mut results: Vec<RuleState>, step: Range<usize>, refused: &BTreeMap<usize, String>) -> Vec<RuleState> {
     for (rule, state) in step.zip(&mut results) {
         state.error = state.error.take().or_else(|| refused.get(&rule).cloned());
@@ -259,25 +261,25 @@ fn with_refusals(mut results: Vec<RuleState>, step: Range<usize>, refused: &BTre
     results
 }
 
-/// Says that a group is behind, each time it is [`LATE_MS`] further: outages are made up for, but one that takes longer than its interval
-/// never catches up.
+/// Warns each time a group falls another [`LAG_WARNING_MS`] behind. A group catches up after an outage, but never if
+/// its evaluation takes longer than its interval.
 fn warn_if_late(key: &GroupKey, now: i64, at: Position, late_at: &mut Option<i64>) {
     let late_ms = now - at.slot;
     if late_ms < LATE_MS {
         *late_at = None;
     } else if late_at.is_none_or(|last| late_ms >= last + LATE_MS) {
         *late_at = Some(late_ms);
-        let hint = "if this goes on, its rules take longer than its interval: split it, or evaluate it less often";
+        let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
         tracing::warn!(group = key.label(), late_s = late_ms / 1000, hint, "rules are evaluated late");
     }
 }
 
-/// Says which rules of a step fail, once for each reason.
+/// Logs the failed rules of a step, unless the error is the same as last time.
 fn log_failures(key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: Position) {
     for number in group.definition.step(at.step) {
         let (rule, error) = (group.definition.group.rules[number].name(), &group.rules[number].error);
         if let Some(error) = error.as_ref().filter(|_| *error != before.rules[number].error) {
-            tracing::warn!(tenant = key.tenant.as_str(), group = key.label(), rule, error, "a rule fails");
+            tracing::warn!(tenant = key.tenant.as_str(), group = key.label(), rule, error, "rule evaluation failed");
         }
     }
 }

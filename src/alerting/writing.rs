@@ -1,7 +1,7 @@
 //! Writes decided samples to the shards.
 //!
-//! *Invariants:* only what the state holds is written, so that whoever writes it again writes the same. Of two rules of a step that
-//! give one series the first one counts.
+//! *Invariants:* only samples held in the replicated state are written, so repeating a write is idempotent. If two
+//! rules of a step produce the same series, the first wins.
 //!
 //! *Not here:* deciding (`state`), shards (`ingest`).
 
@@ -20,26 +20,23 @@ use crate::model::labels::series_hash;
 use crate::model::{Batch, HistogramRow, Labels, SampleRow, SeriesRow, TenantId, stale_nan};
 use crate::promql::exec::column::Sample;
 
-/// How long to wait before samples are written again that could not be stored.
+/// Delay before retrying a failed write.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Writes samples of rules.
 pub struct Writer {
-    /// The way to the shards.
     pub ingest: Arc<Ingest>,
-    /// Figures.
     pub metrics: Metrics,
 }
 
 impl Writer {
-    /// Writes what was decided at a position; comes back when all shards have it. Answers why results of rules were refused, by the
-    /// number of the rule.
+    /// Writes the samples decided at a position and waits for all shards to store them. Returns the reasons for any
+    /// rejections, by rule index.
     pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: Position) -> BTreeMap<usize, String> {
         let step = group.definition.step(at.step);
         if self.store(key, batch_of(&key.tenant, group, at, step.clone())).await.is_none() {
             return BTreeMap::new();
         }
-        // Each rule for itself says which: what is stored is stored again without a change.
+        // Write each rule separately to find the rejected ones. Rewriting stored samples changes nothing.
         let mut refused = BTreeMap::new();
         for rule in step {
             if let Some(why) = self.store(key, batch_of(&key.tenant, group, at, rule..rule + 1)).await {
@@ -49,10 +46,10 @@ impl Writer {
         refused
     }
 
-    /// Stores samples; why some were refused, if any were.
+    /// Stores samples, retrying transient errors. Returns the reason if any were rejected.
     async fn store(&self, key: &GroupKey, batch: Batch) -> Option<String> {
         while !batch.series.is_empty() {
-            // Limits take samples out of a batch.
+            // Pass a clone, because enforcing limits removes samples from the batch.
             let outcome = self.ingest.store(&key.tenant, &mut batch.clone(), Rejections::default()).await;
             let why = match outcome {
                 Ok(outcome) if has_no_room(&outcome.rejected) => "heads are full".to_owned(),
@@ -63,7 +60,7 @@ impl Writer {
                 Err(e) if matches!(e.kind(), Kind::Unavailable) => e.to_string(),
                 Err(e) => return Some(format!("results cannot be stored: {e}")),
             };
-            tracing::debug!(group = key.label(), why, "results of rules are not stored yet");
+            tracing::debug!(group = key.label(), why, "cannot store rule results, retrying");
             tokio::time::sleep(RETRY).await;
         }
         None
@@ -74,7 +71,7 @@ fn has_no_room(rejected: &Rejections) -> bool {
     [Reason::TooManyWindows, Reason::HeadFull].iter().any(|reason| rejected.count(*reason) > 0)
 }
 
-/// The samples that some rules have at a position.
+/// Collects the samples and stale markers of `rules` at a position.
 fn batch_of(tenant: &TenantId, group: &RuleGroup, at: Position, rules: Range<usize>) -> Batch {
     let (mut batch, mut seen) = (Batch::default(), HashSet::new());
     let t = at.slot - group.definition.query_offset_ms;

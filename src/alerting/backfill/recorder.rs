@@ -1,8 +1,8 @@
-//! Makes the samples of a recording rule of the results of range queries.
+//! Converts range query results into the samples of a recording rule.
 //!
-//! *Invariants:* a series that has no result at a slot ends there, as where slots are evaluated one by one.
+//! *Invariants:* a series gets a stale marker at the first slot without a result, as in live evaluation.
 //!
-//! *Not here:* queries, and storing (`backfill`).
+//! *Not here:* querying and storing (`backfill`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::rules::result::Element;
 /// Samples of a series by time.
 type Samples = BTreeMap<i64, Sample>;
 
-/// A rule that goes from one part of the past to the next.
+/// Tracks the series of a rule across consecutive time ranges.
 pub(super) struct Recorder<'a> {
     rule: &'a CompiledRule,
     /// Series that have a sample at the last step.
@@ -27,7 +27,7 @@ impl<'a> Recorder<'a> {
         Self { rule, open: BTreeSet::new() }
     }
 
-    /// The samples of a part, whose steps follow those of the part before.
+    /// Returns the samples of one time range. `steps` must directly follow those of the previous call.
     pub(super) fn record(&mut self, found: QueryValue, steps: StepGrid) -> Result<BTreeMap<Labels, Samples>, String> {
         let mut series = self.named(found)?;
         self.check_limit(&series)?;
@@ -50,7 +50,7 @@ impl<'a> Recorder<'a> {
         Ok(series)
     }
 
-    /// The results with the names that the rule gives them.
+    /// Applies the rule's metric name and labels to a query result.
     fn named(&self, found: QueryValue) -> Result<BTreeMap<Labels, Samples>, String> {
         let QueryValue::Matrix(found) = found else { return Err("rule result is not a vector or scalar".into()) };
         let mut series: BTreeMap<Labels, Samples> = BTreeMap::new();
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(first, [("a".to_owned(), a), ("b".to_owned(), b)]);
         let second = record(&[("b", &[30])], 30).unwrap();
         assert_eq!(second, [("a".to_owned(), vec![(30, true)]), ("b".to_owned(), vec![(30, false), (40, true)])]);
-        assert!(record(&[], 60).unwrap().is_empty(), "they ended before");
+        assert!(record(&[], 60).unwrap().is_empty(), "the series are already stale");
         let why = record(&[("a", &[90]), ("b", &[90]), ("c", &[90])], 90).unwrap_err();
         assert_eq!(why, "exceeded limit of 2 with 3 series");
         assert!(record(&[("a", &[90]), ("a", &[90])], 90).unwrap_err().contains("same labelset"));

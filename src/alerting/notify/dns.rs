@@ -1,16 +1,16 @@
-//! Addresses of Alertmanagers from DNS.
+//! DNS discovery of Alertmanagers.
 //!
-//! *Not here:* when they are looked up, and what becomes of those that are not found (`target`).
+//! *Not here:* scheduling lookups and handling their failures (`target`).
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
 
 use crate::config::alerting::{DnsConfig, DnsKind};
 
-/// The addresses that a name has, with their ports.
+/// Resolves a name to `host:port` addresses.
 pub(super) async fn addresses(dns: &DnsConfig, name: &str) -> Result<Vec<String>, String> {
     if dns.kind == DnsKind::Srv {
-        // Made anew, so that it follows changes of the system's configuration.
+        // A new resolver for each lookup picks up changes to the system configuration.
         let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
         return services(&resolver.map_err(|e| e.to_string())?, name).await;
     }
@@ -21,11 +21,11 @@ pub(super) async fn addresses(dns: &DnsConfig, name: &str) -> Result<Vec<String>
         .collect())
 }
 
-/// What the SRV records of a name say. The names in them are looked up by each request.
+/// Returns the targets of a name's SRV records. Their host names are resolved later, when requests are sent.
 async fn services(resolver: &TokioResolver, name: &str) -> Result<Vec<String>, String> {
     let found = resolver.srv_lookup(name).await.map_err(|e| e.to_string())?;
     let service = |data: &RData| match data {
-        // The root says that there is no such service.
+        // A target of `.` means that the service does not exist.
         RData::SRV(service) if !service.target.is_root() => {
             Some(format!("{}:{}", service.target.to_utf8().trim_end_matches('.'), service.port))
         }
@@ -42,23 +42,23 @@ mod tests {
 
     use super::*;
 
-    /// A name as messages have it.
+    /// Encodes a name in DNS wire format.
     fn encoded(name: &str) -> Vec<u8> {
         let labels = name.split('.').filter(|label| !label.is_empty());
         labels.flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()).chain([0]).collect()
     }
 
-    /// Answers one question with these services.
+    /// Responds to one DNS query with these SRV records.
     async fn answer(socket: &UdpSocket, services: &[(&str, u16)]) {
         let mut question = [0; 512];
         let (length, asker) = socket.recv_from(&mut question).await.unwrap();
         let end = 12 + question[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
         let mut reply = question[..end].to_vec();
-        // An answer, recursion available; one question, some answers, nothing else.
+        // Header: response, recursion available, one question, one answer per service, no other records.
         reply[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, services.len() as u8, 0, 0, 0, 0]);
         for (target, port) in services {
             let data = [&[0, 0, 0, 0], &port.to_be_bytes()[..], &encoded(target)].concat();
-            // The name of the question, SRV, IN, a minute.
+            // Pointer to the question's name, type SRV, class IN, TTL 60 s.
             reply.extend([0xC0, 12, 0, 33, 0, 1, 0, 0, 0, 60, 0, data.len() as u8]);
             reply.extend(data);
         }

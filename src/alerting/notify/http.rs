@@ -1,6 +1,6 @@
 //! Requests to Alertmanagers.
 //!
-//! *Invariants:* an answer is either final or worth another try. Files with secrets are read before each request.
+//! *Invariants:* a failure is either permanent or retryable. Secret files are read before each request.
 //!
 //! *Not here:* when requests are made (`notify::target`).
 
@@ -16,21 +16,20 @@ use serde_json::Value;
 use crate::config::alerting::{Alertmanagers, TlsConfig};
 use crate::model::TenantId;
 
-/// Why alerts did not arrive.
 pub enum Unsent {
-    /// They would not the next time.
+    /// A permanent failure.
     Refused(String),
-    /// They may.
+    /// A retry may succeed.
     Failed(String),
 }
 
-/// Sends alerts of a tenant to an address.
+/// Posts a tenant's alerts to a URL.
 pub type Post = Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), Unsent>> + Send + Sync>;
 
-/// Makes the way to the Alertmanagers of one configuration; an error says which setting is wrong.
+/// Builds the transport for one Alertmanager configuration. An error names the invalid setting.
 pub type Connect<'a> = &'a dyn Fn(&Alertmanagers) -> Result<Post, String>;
 
-/// Sends alerts by HTTP.
+/// Builds the HTTP transport.
 pub fn over_http(config: &Alertmanagers) -> Result<Post, String> {
     let (client, config) = (client(config)?, Arc::new(config.clone()));
     Ok(Arc::new(move |url, tenant, alerts| {
@@ -48,7 +47,7 @@ async fn send(
 ) -> Result<(), Unsent> {
     let body = serde_json::to_vec(alerts).map_err(|e| Unsent::Refused(e.to_string()))?;
     let mut request = client.post(url).header(CONTENT_TYPE, "application/json").body(body);
-    // Alertmanagers of several tenants, such as Mimir's, tell them apart by it.
+    // Multi-tenant Alertmanagers, such as Mimir's, read the tenant from this header.
     request = request.header("X-Scope-OrgID", tenant.as_str());
     if let Some(basic) = &config.basic_auth {
         let password = secret(&basic.password.0, basic.password_file.as_deref()).await.map_err(Unsent::Failed)?;
@@ -70,7 +69,7 @@ async fn send(
     }
 }
 
-/// A secret, or what its file has now.
+/// Returns the current content of `file` if set, otherwise `text`.
 async fn secret(text: &str, file: Option<&Path>) -> Result<String, String> {
     let Some(file) = file else { return Ok(text.to_owned()) };
     let read = tokio::fs::read_to_string(file).await;

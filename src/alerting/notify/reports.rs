@@ -1,6 +1,6 @@
-//! Has the log of a group say which Alertmanager was told of its alerts.
+//! Records notification attempts in the event logs of rule groups.
 //!
-//! *Invariants:* only news are worth an entry: not alerts that are sent again, and of an alert's failures the first.
+//! *Invariants:* only changes cost a log entry. Resends and repeated failures of the same alert are not recorded.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -16,27 +16,27 @@ use crate::alerting::GroupKey;
 use crate::alerting::command::Report;
 use crate::alerting::log::Told;
 
-/// How long an entry may take: the next alerts wait for it.
+/// Timeout of a proposal, which delays the next batch of alerts.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Of an Alertmanager's error: all nodes keep it.
+/// Errors are truncated to this length, because every node stores them.
 const ERROR_CHARS: usize = 300;
 
 /// When an alert began to fire, and when it was resolved.
 pub(super) type News = (Option<i64>, Option<i64>);
 
-/// What an Alertmanager has been told.
+/// Tracks the attempts already recorded for one Alertmanager.
 #[derive(Default)]
 pub(super) struct Reports(Mutex<Known>);
 
 #[derive(Default)]
 struct Known {
     told: HashMap<AlertKey, News>,
-    /// What it could not be told.
+    /// Changes that could not be delivered.
     failed: HashMap<AlertKey, News>,
 }
 
 impl Reports {
-    /// Notes how some alerts fared.
+    /// Records the outcome of a request.
     pub(super) async fn note(
         &self,
         notifier: &Notifier,
@@ -73,12 +73,12 @@ impl Reports {
         let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
         for answer in join_all(reports.iter().map(propose)).await {
             if !matches!(answer, Ok(Ok(Ok(())))) {
-                tracing::debug!(url, ?answer, "the log of alerts does not say who was told");
+                tracing::debug!(url, ?answer, "cannot record a notification in the alert log");
             }
         }
     }
 
-    /// Forgets alerts that this node tells of no more.
+    /// Drops the alerts that this node no longer sends.
     pub(super) fn forget(&self, is_known: impl Fn(&AlertKey) -> bool) {
         let mut known = self.0.lock();
         known.told.retain(|key, _| is_known(key));

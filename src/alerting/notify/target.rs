@@ -1,8 +1,9 @@
-//! Alertmanagers: their addresses, and a queue for each.
+//! Alertmanager discovery, and a send queue for each Alertmanager.
 //!
-//! *Invariants:* a request has at most [`BATCH`] alerts. Alerts that could not be sent stay in the queue, once each.
+//! *Invariants:* a request has at most [`MAX_BATCH_SIZE`] alerts. After a retryable failure its alerts are queued
+//! again, without duplicates.
 //!
-//! *Not here:* which alerts are sent, and what of them (`notify`), requests (`notify::http`).
+//! *Not here:* selecting alerts and building payloads (`notify`), requests (`notify::http`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,36 +22,34 @@ use super::{AlertKey, Notifier};
 use crate::alerting::relabel::{LabelMap, Rule, relabel};
 use crate::config::alerting::Alertmanagers;
 
-/// Most alerts of a request.
+/// Maximum number of alerts per request.
 const BATCH: usize = 256;
-/// How long to wait after a failure, at first and at most.
+/// Initial and maximum delay after a failure.
 const RETRY: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-/// How often to look whether this node may send again.
+/// How often to check whether this node may send again.
 const LOOK: Duration = Duration::from_millis(250);
-/// How often names are looked up that say nothing else.
+/// Discovery interval if no DNS configuration sets one.
 const LOOK_UP: Duration = Duration::from_secs(30);
 
-/// How some Alertmanagers are reached.
+/// The settings and transport shared by the Alertmanagers of one configuration entry.
 pub(super) struct Way {
     config: Alertmanagers,
     post: Post,
     relabel: Vec<Rule>,
-    /// For the alerts sent there.
+    /// Relabelling of the alerts sent to this set.
     pub(super) alert_relabel: Vec<Rule>,
 }
 
-/// An Alertmanager.
 struct Target {
     url: String,
     way: Arc<Way>,
     queue: Mutex<BTreeSet<AlertKey>>,
     wake: Notify,
-    /// Whether a request is on its way.
+    /// Whether a request is in flight.
     sends: AtomicBool,
     reports: Reports,
 }
 
-/// All Alertmanagers.
 pub(super) struct Targets {
     ways: Vec<Arc<Way>>,
     known: Mutex<BTreeMap<String, Arc<Target>>>,
@@ -75,7 +74,7 @@ impl Targets {
         [self.known.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
     }
 
-    /// Whether nothing waits to be sent.
+    /// Whether no alert is queued or in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.known.lock().values().all(|target| target.queue.lock().is_empty() && !target.sends.load(Ordering::Acquire))
     }
@@ -90,7 +89,7 @@ impl Targets {
         }
     }
 
-    /// Looks addresses up and sends until dropped.
+    /// Runs discovery and the send tasks until dropped.
     pub(super) async fn run(&self, notifier: &Arc<Notifier>) {
         let mut senders = JoinSet::new();
         let mut running = BTreeMap::new();
@@ -128,7 +127,7 @@ impl Targets {
         }
     }
 
-    /// The addresses of some Alertmanagers.
+    /// Discovers the URLs of a set.
     async fn look_up(&self, way: &Arc<Way>) -> Vec<(String, Arc<Way>)> {
         let mut targets: Vec<(String, LabelMap)> = Vec::new();
         let mut kept: Vec<(String, Arc<Way>)> = Vec::new();
@@ -140,7 +139,7 @@ impl Targets {
                 match addresses(dns, name).await {
                     Ok(found) => targets.extend(found.into_iter().map(|address| (address, LabelMap::new()))),
                     Err(why) => {
-                        tracing::warn!(name, why, "DNS lookup failed, keeping the Alertmanagers that are known");
+                        tracing::warn!(name, why, "DNS lookup failed, keeping the known Alertmanagers");
                         let known = self.known.lock();
                         let of_way = known.values().filter(|target| Arc::ptr_eq(&target.way, way));
                         kept.extend(of_way.map(|target| (target.url.clone(), Arc::clone(way))));
@@ -191,7 +190,7 @@ impl Target {
             let described = keys.iter().cloned().zip(described).filter_map(|(key, known)| Some((key, known?)));
             let (news, alerts): (Vec<_>, Vec<_>) = described.map(|(key, (news, alert))| ((key, news), alert)).unzip();
             if !notifier.is_alive() {
-                // Annotations took long, or this process stood still: another node may tell of them by now.
+                // Annotations were slow or the process was paused, so another node may own these alerts by now.
                 self.queue.lock().extend(keys);
                 self.sends.store(false, Ordering::Release);
                 continue;
@@ -202,9 +201,9 @@ impl Target {
             self.reports.note(&notifier, &self.url, &news, &sent).await;
             pause = match sent {
                 Ok(()) => RETRY[0],
-                // It stores those that are right, and would refuse the others again.
+                // No retry: Alertmanager has stored the valid alerts and would reject the others again.
                 Err(Unsent::Refused(why)) => {
-                    tracing::warn!(alertmanager = self.url, alerts = count, error = why, "alerts are refused");
+                    tracing::warn!(alertmanager = self.url, alerts = count, error = why, "alerts were rejected");
                     RETRY[0]
                 }
                 Err(Unsent::Failed(why)) => {
@@ -224,7 +223,7 @@ impl Target {
         }
     }
 
-    /// The next alerts to send, all of one tenant.
+    /// Dequeues the next batch of alerts, all from one tenant.
     fn take(&self) -> Vec<AlertKey> {
         let mut queue = self.queue.lock();
         let tenant = queue.first().map(|key| key.group.tenant.clone());
