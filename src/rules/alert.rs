@@ -1,11 +1,14 @@
 //! The state of the alerts of a rule: pending, firing, resolved.
 //!
-//! *Terms:* an alert is *present* while the query of its rule has a result with its labels.
+//! *Terms:* an alert is *present* while its rule's query returns a result with its labels.
 //!
-//! *Invariants:* state follows from the state before and from which alerts are present at the time of an evaluation; no clock is
-//! read. Values and annotations are no state: they are expanded anew from the results.
+//! *Flow:* a present alert is pending until `for` has elapsed, then fires. Once it has been absent for
+//! `keep_firing_for` it is resolved, and later dropped.
 //!
-//! *Not here:* who is told (`alerting`).
+//! *Invariants:* the new state depends only on the previous state, the evaluation time and the alerts present; no clock
+//! is read. Values and annotations are not part of the state: they are recomputed from the results.
+//!
+//! *Not here:* notifications (`alerting`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,26 +18,24 @@ use crate::promql::exec::column::Sample;
 
 /// Label that names an alert.
 pub const ALERT_NAME: &str = "alertname";
-/// Series that say which alerts are active.
+/// Metric that lists the active alerts.
 pub const ALERTS: &str = "ALERTS";
-/// Series that say since when.
+/// Metric whose value is the time an alert became active.
 pub const ALERTS_FOR_STATE: &str = "ALERTS_FOR_STATE";
-/// How long a resolved alert is remembered, milliseconds: those who are told of alerts may have missed it.
+/// How long a resolved alert is retained, in case an Alertmanager missed the resolution.
 const RESOLVED_KEPT_MS: i64 = 15 * 60_000;
 
-/// What an alert is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlertState {
-    /// Resolved.
+    /// The alert has been resolved.
     Inactive,
-    /// Present, and not yet for long enough.
+    /// Present for less than the `for` duration.
     Pending,
-    /// To be told.
     Firing,
 }
 
 impl AlertState {
-    /// As the API and the label `alertstate` say it.
+    /// The name used by the API and the `alertstate` label.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Inactive => "inactive",
@@ -44,22 +45,21 @@ impl AlertState {
     }
 }
 
-/// When an alert changed. All times are those of evaluations, milliseconds.
+/// The times of an alert's state changes. All are evaluation times, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AlertTimes {
-    /// Since when it is present.
+    /// When the alert became present.
     pub active_at: i64,
     /// When it began to fire.
     pub fired_at: Option<i64>,
-    /// Since when it fires although it is not present.
+    /// When the alert became absent while firing, which starts `keep_firing_for`.
     pub kept_since: Option<i64>,
-    /// When it was resolved. A pending alert that fired lately still has the times of then: those who are told of alerts may have
-    /// missed that it was resolved.
+    /// When it was resolved. An alert that is pending again keeps its previous `fired_at` and `resolved_at`, in case an
+    /// Alertmanager missed the resolution.
     pub resolved_at: Option<i64>,
 }
 
 impl AlertTimes {
-    /// What the alert is.
     pub fn state(&self) -> AlertState {
         match (self.resolved_at, self.fired_at) {
             (Some(at), _) if at >= self.active_at => AlertState::Inactive,
@@ -68,12 +68,12 @@ impl AlertTimes {
         }
     }
 
-    /// Whether it is pending or fires.
+    /// Whether the alert is pending or firing.
     pub fn is_active(&self) -> bool {
         self.state() != AlertState::Inactive
     }
 
-    /// It is present: it fires from now on, or is pending.
+    /// Updates a present alert: it fires if `hold_ms` has elapsed, and is pending otherwise.
     fn hold(&mut self, now: i64, hold_ms: i64) {
         self.kept_since = None;
         let fires = self.state() == AlertState::Firing;
@@ -89,19 +89,19 @@ impl AlertTimes {
 /// The alerts of a rule, by their labels.
 pub type Alerts = BTreeMap<Labels, AlertTimes>;
 
-/// How a rule lets its alerts change.
+/// The rule settings that control state changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AlertTiming {
-    /// How long an alert is pending, milliseconds.
+    /// The `for` duration.
     pub hold_ms: i64,
-    /// How long it goes on firing once it is not present, milliseconds.
+    /// The `keep_firing_for` duration.
     pub keep_firing_ms: i64,
-    /// Most active alerts; 0 is no limit.
+    /// Maximum number of active alerts; 0 means no limit.
     pub limit: i64,
 }
 
-/// The alerts after an evaluation at `now`, at which those with the labels of `present` are. With more than the limit none are
-/// left: in Prometheus, too, they are forgotten without being resolved.
+/// Updates `alerts` for an evaluation at `now` that found `present`. If the limit is exceeded, all alerts are dropped
+/// without being resolved, as in Prometheus.
 pub fn advance(alerts: &mut Alerts, present: &BTreeSet<Labels>, now: i64, timing: AlertTiming) -> Result<(), String> {
     for labels in present {
         let begun = AlertTimes { active_at: now, ..AlertTimes::default() };
@@ -120,11 +120,11 @@ pub fn advance(alerts: &mut Alerts, present: &BTreeSet<Labels>, now: i64, timing
     Ok(())
 }
 
-/// Changes an alert that is not present; whether it is still remembered.
+/// Updates an absent alert, and returns whether to retain it.
 fn stays(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
     match alert.state() {
         AlertState::Pending | AlertState::Inactive => {
-            // It is what it was before it was pending, if it was anything.
+            // A pending alert that fired earlier reverts to resolved.
             alert.active_at = alert.fired_at.unwrap_or(alert.active_at);
             alert.resolved_at.is_some_and(|at| now - at <= RESOLVED_KEPT_MS)
         }
@@ -138,8 +138,8 @@ fn stays(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
     }
 }
 
-/// The series that say which alerts of a rule are active. `rule_labels` are those of the rule as they are written: a label whose
-/// template has become empty shows its text here, as in Prometheus.
+/// The `ALERTS` and `ALERTS_FOR_STATE` series of a rule. `rule_labels` are unexpanded: as in Prometheus, a label whose
+/// template expands to an empty string shows the template's source here.
 pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: &Alerts) -> Vec<Element> {
     let mut series = Vec::new();
     for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.is_active()) {
@@ -164,7 +164,7 @@ mod tests {
 
     const MINUTE: i64 = 60_000;
 
-    /// What an alert is after each minute, if it is present in those marked `+`.
+    /// The state of an alert after each minute. In `presence`, `+` means present.
     fn states(presence: &str, timing: AlertTiming) -> String {
         let (mut alerts, labels) = (Alerts::new(), Labels::from_pairs([("i", "a")]));
         let step = |(minute, mark): (usize, char)| {

@@ -1,8 +1,8 @@
-//! Rules as they are evaluated: parsed once, with the labels of their group.
+//! Rules prepared for evaluation: parsed once and merged with the labels of their group.
 //!
-//! *Invariants:* what becomes of the results of a query depends on them alone, so it is the same on every node.
+//! *Invariants:* series and alerts depend only on the query results, so every node computes the same ones.
 //!
-//! *Not here:* asking the query (`promql`), the state of alerts (`alert`).
+//! *Not here:* running the query (`promql`), alert state (`alert`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -17,49 +17,44 @@ use crate::model::{Labels, METRIC_NAME};
 use crate::promql::ast::{Ast, Expr, ExprId};
 use crate::promql::{ParseOptions, parse};
 
-/// A rule.
 #[derive(Debug, Clone)]
 pub struct CompiledRule {
-    /// Name of its series or alerts.
+    /// The metric name or alert name.
     pub name: Box<str>,
-    /// Its query.
     pub query: Arc<Ast>,
     /// A hash of each selector of the query, its range included.
     pub reads: Box<[u64]>,
-    /// Its labels and those of its group, as they are written.
+    /// The rule's and the group's labels, with templates unexpanded.
     pub labels: BTreeMap<String, String>,
-    /// What only alerting rules have.
+    /// `None` for a recording rule.
     pub alert: Option<CompiledAlert>,
-    /// Most series or alerts; 0 is no limit.
+    /// Maximum number of series or alerts; 0 means no limit.
     pub limit: i64,
 }
 
-/// The templates and times of an alerting rule.
+/// The templates and durations of an alerting rule.
 #[derive(Debug, Clone)]
 pub struct CompiledAlert {
-    /// How its alerts change.
     pub timing: AlertTiming,
     labels: Vec<(Box<str>, Template)>,
     annotations: Vec<(Box<str>, Template)>,
 }
 
-/// What templates know besides the result.
+/// The values available to templates besides the query result.
 #[derive(Debug, Clone)]
 pub struct Surroundings {
-    /// Labels of all alerts of the cluster.
     pub external_labels: Strings,
-    /// Where users reach it; `None` where functions cannot say so.
+    /// The URL for the `externalURL` and `pathPrefix` functions, which fail if it is `None`.
     pub external_url: Option<Arc<str>>,
-    /// The same as data of templates.
+    /// The value of `$externalURL`.
     pub shown_url: Arc<str>,
 }
 
-/// An alert that is present.
+/// A present alert with its templates expanded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PresentAlert {
-    /// Its identity.
+    /// The labels that identify the alert.
     pub labels: Labels,
-    /// Its annotations.
     pub annotations: BTreeMap<String, String>,
 }
 
@@ -92,7 +87,7 @@ impl CompiledRule {
         Ok(Self { name: rule.name().into(), query, reads, labels, alert, limit: group.limit })
     }
 
-    /// The series that a recording rule makes of its results.
+    /// Converts the query results of a recording rule into its series.
     pub fn record(&self, results: Vec<Element>) -> Result<Vec<Element>, String> {
         let named = |result: Element| {
             let mut labels = result.labels.to_builder();
@@ -124,8 +119,8 @@ fn reads(query: &Ast) -> Box<[u64]> {
 }
 
 impl CompiledAlert {
-    /// The alerts that are present at `now_ms` by these results of the rule called `name`. Templates may need results of other
-    /// queries first.
+    /// Builds the alerts of rule `name` from its results at `now_ms`. The outer error names a template query that the
+    /// caller must run first.
     pub fn present(
         &self,
         name: &str,

@@ -1,9 +1,11 @@
 //! Rule files: groups of recording and alerting rules.
 //!
-//! *Invariants:* what is accepted here can be evaluated: expressions and templates are parsed. Every error of a file is found at
-//! once, in the words of Prometheus and with the place of the value that is wrong.
+//! *Flow:* parse the YAML (`yaml`), decode the fields, then validate names, expressions and templates.
 //!
-//! *Not here:* which files are read, and whose rules they are (`alerting`).
+//! *Invariants:* every accepted rule can be evaluated, because its expression and templates have been parsed. All
+//! errors in a file are reported together, with Prometheus's wording and the position of the invalid value.
+//!
+//! *Not here:* finding the files and assigning their tenant (`alerting`).
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,62 +16,55 @@ use crate::model::METRIC_NAME;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
 use crate::promql::{ParseOptions, parse};
 
-/// Rules that are evaluated one after another at the same times.
+/// Rules that are evaluated in order on a shared schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
     /// Unique in its file.
     pub name: String,
-    /// From one evaluation to the next, milliseconds; `None` is the interval of the configuration.
+    /// The evaluation interval; `None` uses the configured default.
     pub interval_ms: Option<i64>,
-    /// How far in the past queries look, milliseconds; `None` is the offset of the configuration.
+    /// How far queries are shifted into the past; `None` uses the configured default.
     pub query_offset_ms: Option<i64>,
-    /// Most series or alerts of a rule; 0 is no limit.
+    /// Maximum number of series or alerts per rule; 0 means no limit.
     pub limit: i64,
-    /// Labels of all its rules that have none of the same name.
+    /// Labels added to every rule, unless the rule overrides them.
     pub labels: BTreeMap<String, String>,
-    /// The rules, in their order.
     pub rules: Vec<Rule>,
-    /// Tenants whose samples it reads; its own if there are none.
+    /// The tenants to read from. If empty, the group reads its own tenant.
     pub source_tenants: Vec<String>,
-    /// Whether evaluations are at full multiples of the interval.
+    /// Whether evaluation times are exact multiples of the interval.
     pub is_aligned: bool,
 }
 
-/// A rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// What its results become.
     pub kind: RuleKind,
-    /// The query.
     pub expr: String,
-    /// Labels that its results get; templates in alerting rules.
+    /// Labels added to the results. In alerting rules the values are templates.
     pub labels: BTreeMap<String, String>,
 }
 
-/// What the results of a rule become.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RuleKind {
-    /// Series of this name.
+    /// A recording rule, with its metric name.
     Record(String),
-    /// Alerts.
     Alert(AlertRule),
 }
 
-/// What only alerting rules have.
+/// The fields specific to alerting rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AlertRule {
-    /// Name of the alerts.
     pub name: String,
-    /// How long there must be a result before an alert fires, milliseconds.
+    /// The `for` duration: how long a result must persist before the alert fires.
     pub hold_ms: i64,
-    /// How long an alert goes on firing without a result, milliseconds.
+    /// The `keep_firing_for` duration: how long the alert keeps firing without a result.
     pub keep_firing_ms: i64,
-    /// Templates of its annotations.
+    /// Annotation templates by name.
     pub annotations: BTreeMap<String, String>,
 }
 
 impl Rule {
-    /// The name of its series or alerts.
+    /// The metric name or alert name.
     pub fn name(&self) -> &str {
         match &self.kind {
             RuleKind::Record(name) => name,
@@ -78,27 +73,24 @@ impl Rule {
     }
 }
 
-/// How files are read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FileOptions {
-    /// Fields that nobody knows are no errors.
+    /// Ignores unknown fields instead of reporting them.
     pub ignores_unknown: bool,
-    /// Fields of Mimir are known.
+    /// Accepts Mimir's additional fields.
     pub knows_mimir: bool,
-    /// Only names that Prometheus 2 took are valid.
+    /// Accepts only names that are valid in Prometheus 2.
     pub legacy_names: bool,
-    /// How expressions are parsed.
     pub parse: ParseOptions,
 }
 
-/// Groups of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleFile {
-    /// The namespace that it names, if it does.
+    /// The file's `namespace` field, if present.
     pub namespace: Option<String>,
     /// In the order of the file.
     pub groups: Vec<Group>,
-    /// Documents after the first one, which is the only one that counts.
+    /// Whether the file has further YAML documents. Only the first is read.
     pub has_more_documents: bool,
 }
 
@@ -116,16 +108,16 @@ const GROUP_FIELDS: [&str; 9] = [
     "align_evaluation_time_on_interval",
     "evaluation_delay",
 ];
-/// How many of them Prometheus knows.
+/// The number of leading `GROUP_FIELDS` that Prometheus supports.
 const OF_PROMETHEUS: usize = 6;
 const RULE_FIELDS: [&str; 7] = ["record", "alert", "expr", "for", "keep_firing_for", "labels", "annotations"];
 
-/// Reads a file; an error has one line for each thing that is wrong.
+/// Parses a rule file. An error has one line per problem.
 pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     let (root, has_more_documents) = yaml::parse(text)?;
     let Some(root) = root else { return Ok(RuleFile { has_more_documents, ..RuleFile::default() }) };
     let mut decoder = Decoder::new(options.ignores_unknown);
-    // Files of mimirtool and cortextool name a namespace.
+    // Files for mimirtool and cortextool have a namespace.
     let known = if options.knows_mimir { &["groups", "namespace"][..] } else { &["groups"][..] };
     let fields = decoder.fields(&root, FILE, known);
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
@@ -133,7 +125,7 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     let mut checker = Checker { options, errors: Vec::new() };
     let groups: Vec<Group> = nodes.iter().map(|node| group(&mut decoder, node, &mut checker)).collect();
     if let Err(why) = decoder.finish() {
-        // Prometheus reads a file twice, and finds this each time.
+        // Prometheus decodes a file twice and reports this error both times.
         let again = if root.tag() == "!!map" { None } else { Some(why.replace(FILE, "rulefmt.ruleGroups")) };
         return Err([Some(why), again].into_iter().flatten().collect::<Vec<_>>().join("\n"));
     }
@@ -151,7 +143,7 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     if errors.is_empty() { Ok(RuleFile { namespace, groups, has_more_documents }) } else { Err(errors.join("\n")) }
 }
 
-/// Reads a single group, as the configuration API takes it.
+/// Parses a single group in the format of the configuration API.
 pub fn read_group(text: &str, options: FileOptions) -> Result<Group, String> {
     let (root, _) = yaml::parse(text)?;
     let mut decoder = Decoder::new(options.ignores_unknown);
@@ -201,9 +193,8 @@ fn group(decoder: &mut Decoder, node: &Node, checker: &mut Checker) -> Group {
     group
 }
 
-/// Something that is wrong with a rule.
 struct Wrong {
-    /// Where: none, one, or two that contradict each other.
+    /// Zero or one position, or two for conflicting fields.
     places: Vec<Place>,
     what: String,
 }
@@ -223,10 +214,10 @@ fn rule(decoder: &mut Decoder, node: &Node, checker: &Checker) -> (Rule, Vec<Wro
     (Rule { kind, expr, labels }, wrong)
 }
 
-/// Looks for what is wrong with rules whose fields have the right types.
+/// Validates rules after their fields have been decoded.
 struct Checker {
     options: FileOptions,
-    /// By group.
+    /// One list per group.
     errors: Vec<Vec<String>>,
 }
 

@@ -1,8 +1,17 @@
-//! Recording and alerting rules: their files, their templates, the state of alerts.
+//! Recording and alerting rules: rule files, templates and alert state.
 //!
-//! *Invariants:* nothing here waits, reads a clock or knows a cluster: equal inputs give equal results on every node.
+//! *Terms:* *slot* and *step* are defined in `schedule`, and a *present* alert in `alert`.
 //!
-//! *Not here:* evaluating queries (`promql`), who evaluates a group and what is decided (`alerting`).
+//! *Flow:*
+//! 1. `file` parses and validates rule groups, and `compiled` prepares them for evaluation.
+//! 2. `schedule` computes the slots and steps of each group.
+//! 3. The caller runs the queries, and `compiled` turns the results into series or alerts, using `template`.
+//! 4. `alert` advances the alert state.
+//!
+//! *Invariants:* nothing here waits, reads a clock or depends on the cluster: equal inputs give equal results on every
+//! node.
+//!
+//! *Not here:* query execution (`promql`), group ownership and decisions (`alerting`).
 
 pub mod alert;
 pub mod compiled;

@@ -1,4 +1,4 @@
-//! Results of queries as rules take them: a vector, or a scalar as its only sample.
+//! Converts query results for use by rules. A scalar becomes a vector with one sample.
 
 use std::sync::Arc;
 
@@ -8,16 +8,16 @@ use crate::promql::exec::column;
 use crate::promql::exec::result::QueryValue;
 use crate::promql::histogram;
 
-/// A sample of a rule's query.
+/// One sample of a rule's query result.
 #[derive(Debug, Clone)]
 pub struct Element {
-    /// With the metric's name, if it has one.
+    /// Includes the metric name, if there is one.
     pub labels: Labels,
     /// A float or a histogram.
     pub value: column::Sample,
 }
 
-/// The samples of a result. Others than vectors and scalars are refused in the words of Prometheus.
+/// Extracts the samples of a vector or scalar. Other result types fail with Prometheus's error message.
 pub fn elements(value: QueryValue) -> Result<Vec<Element>, String> {
     match value {
         QueryValue::Vector(samples) => {
@@ -28,7 +28,7 @@ pub fn elements(value: QueryValue) -> Result<Vec<Element>, String> {
     }
 }
 
-/// A value as templates see it.
+/// Converts a sample to a template value.
 pub fn shown_value(value: &column::Sample) -> Value {
     match value {
         column::Sample::Float(v) => Value::Float(*v),
@@ -36,7 +36,7 @@ pub fn shown_value(value: &column::Sample) -> Value {
     }
 }
 
-/// The result of a query of a template.
+/// Converts a query result for the `query` template function.
 pub fn answer_of(value: QueryValue) -> Answer {
     let sample = |one: Element| {
         let labels = strings(one.labels.iter());

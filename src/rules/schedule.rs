@@ -1,12 +1,12 @@
-//! When the rules of a group are evaluated, and which of them together.
+//! Computes the evaluation times of a rule group and splits its rules into steps.
 //!
-//! *Terms:* a *slot* is a time at which a group is evaluated, on a grid of its own. A *step* is a run of rules that do not read each
-//! other's results.
+//! *Terms:* a *slot* is a time at which a group is evaluated, and the group's slots form its *grid*. A *step* is a run
+//! of rules that do not read each other's results.
 //!
-//! *Invariants:* the grid of a group is the one that Prometheus gives it, so that results of both have equal times. Steps keep the
-//! order of the rules: a rule sees the results of those before it, and of those after it the results of the slot before.
+//! *Invariants:* a group has the same grid as in Prometheus, so both produce the same timestamps. Steps preserve rule
+//! order: a rule sees the current results of earlier rules, and the previous slot's results of later rules.
 //!
-//! *Not here:* clocks, and slots that were missed.
+//! *Not here:* clocks and missed slots.
 
 use std::ops::Range;
 
@@ -27,7 +27,7 @@ pub struct Grid {
 }
 
 impl Grid {
-    /// The grid of a group in a file. It depends on both names, so that groups do not all begin at the same moment.
+    /// The grid of a group in a file. Its offset is a hash of both names, which spreads groups over the interval.
     pub fn of(file: &str, group: &str, interval_ms: i64) -> Self {
         let mut bytes = Vec::with_capacity(file.len() + group.len() + 16);
         for text in ["file", file, "name", group] {
@@ -44,12 +44,12 @@ impl Grid {
         Self { interval_ns, offset_ns: (xxh64(&bytes, 0) % interval_ns as u64) as i64 }
     }
 
-    /// The grid of full multiples of the interval.
+    /// A grid at exact multiples of the interval.
     pub fn aligned(interval_ms: i64) -> Self {
         Self { interval_ns: interval_ms.max(1).saturating_mul(NS_PER_MS), offset_ns: 0 }
     }
 
-    /// The last slot up to a time, both milliseconds.
+    /// The last slot at or before `ms`, in milliseconds.
     pub fn slot_at(&self, ms: i64) -> i64 {
         let since = i128::from(ms) * i128::from(NS_PER_MS) - i128::from(self.offset_ns);
         let slot = since.div_euclid(i128::from(self.interval_ns)) * i128::from(self.interval_ns);
@@ -58,19 +58,19 @@ impl Grid {
 
     /// Whether a time in milliseconds is a slot.
     pub fn is_slot(&self, ms: i64) -> bool {
-        // Slots are cut to milliseconds, so one may begin a little later.
+        // Slots are truncated to milliseconds, so the exact slot time may be slightly after `ms`.
         self.slot_at(ms + 1) == ms
     }
 
-    /// The slot after one.
+    /// The slot that follows `slot_ms`.
     pub fn after(&self, slot_ms: i64) -> i64 {
-        // Slots are cut to milliseconds: one later lies within the interval that follows.
+        // Slots are truncated to milliseconds. The extra millisecond ensures that we land in the next interval.
         let ms = (self.interval_ns / NS_PER_MS).max(1);
         self.slot_at(slot_ms + ms + 1).max(slot_ms + 1)
     }
 }
 
-/// The steps of a group: it is cut before each rule that reads a result of the current one.
+/// Splits a group into steps. A new step starts at each rule that reads a result of the current step.
 pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
     let (mut steps, mut begin) = (Vec::new(), 0);
     for (at, rule) in rules.iter().enumerate().skip(1) {
@@ -85,7 +85,7 @@ pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
     steps
 }
 
-/// Whether a query may read what some rules write.
+/// Whether a query may read the output of any of `rules`.
 fn reads(query: &Ast, rules: &[CompiledRule]) -> bool {
     let nodes = query.post_order(query.root);
     nodes.iter().any(|id| match query.expr(*id) {
@@ -97,7 +97,7 @@ fn reads(query: &Ast, rules: &[CompiledRule]) -> bool {
 fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
     let of = |label: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == label);
     if of(METRIC_NAME).next().is_none() {
-        // It may read anything.
+        // A selector without a metric name can match any series.
         return true;
     }
     let takes = |name: &str| of(METRIC_NAME).all(|matcher| matcher.matches(name));
@@ -141,7 +141,7 @@ mod tests {
         assert_eq!(Grid::aligned(60_000).slot_at(-1), -60_000);
     }
 
-    /// How many rules the steps of each group have.
+    /// The number of rules in each step, per group.
     fn steps_of(text: &str) -> Vec<Vec<usize>> {
         let groups = read(text, FileOptions::default()).unwrap().groups;
         let of = |group| steps(&CompiledRule::of(group, ParseOptions::default()).unwrap());
@@ -155,7 +155,7 @@ mod tests {
             steps_of(&format!("groups:\n- name: g\n  rules:\n{}", rules.collect::<String>())).remove(0)
         };
         assert_eq!(group(&[("a", "x"), ("b", "y"), ("c", "sum(a)")]), [2, 1]);
-        assert_eq!(group(&[("a", "b"), ("b", "x")]), [2], "it sees what was written before");
+        assert_eq!(group(&[("a", "b"), ("b", "x")]), [2], "a reads b from the previous slot");
         assert_eq!(group(&[("a", "x"), ("b", "{job=\"j\"}"), ("c", "y")]), [1, 2]);
         assert_eq!(group(&[("a:b", "x"), ("c", "{__name__=~\"a:.*\"}"), ("d", "c[5m]")]), [1, 1, 1]);
         let alerts = "groups:\n- name: g\n  rules:\n  - {alert: A, expr: x}\n  - {record: r, expr: 'ALERTS{alertname=\"B\"}'}\n  \

@@ -1,4 +1,4 @@
-//! Groups as they are written in files, for answers and requests in YAML or JSON.
+//! Serialises rule groups in rule file format, for YAML or JSON requests and responses.
 //!
 //! *Not here:* reading them (`file`).
 
@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::file::{Group, Rule, RuleKind};
 use crate::model::time::format_duration_ms;
 
-/// A group; what it leaves to the configuration is left out.
+/// A serialisable rule group. Unset fields are omitted.
 #[derive(Debug, Serialize)]
 pub struct WrittenGroup<'a> {
     name: &'a str,
@@ -45,7 +45,7 @@ struct WrittenRule<'a> {
     annotations: Option<&'a BTreeMap<String, String>>,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde hands over references")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
 fn is_zero(n: &i64) -> bool {
     *n == 0
 }

@@ -5,10 +5,10 @@ use serde_json::Value as Json;
 use super::*;
 use crate::testkit::shared;
 
-/// Where the wrong durations of the test data are, in `for` and in `interval`. Prometheus does not say it.
+/// Positions of the invalid `for` and `interval` durations in the test data. Prometheus does not report them.
 const DURATIONS_AT: [&str; 2] = ["6:10: ", "3:13: "];
 
-/// Why some texts differ: the YAML library has other words for what it cannot scan.
+/// Cases whose message differs, because our YAML library words scanner errors differently.
 const OTHER_WORDS: [&str; 1] = ["tab indentation"];
 
 #[test]

@@ -1,4 +1,4 @@
-//! The functions that every template of Go has.
+//! The built-in functions of Go templates.
 //!
 //! *Invariants:* numbers of different types are never compared: `gt $value 0` is an error, as in Prometheus.
 //!
@@ -16,12 +16,12 @@ fn wrong<T>(why: impl Into<String>) -> Result<T, Failure> {
     Err(Failure::Wrong(why.into()))
 }
 
-/// A function by its name.
+/// Looks up a built-in function.
 pub fn named(name: &str) -> Option<Function> {
     use Kind::{Any, Text};
     let function = |fixed, more, run| Some(Function { fixed, more, run });
     match name {
-        // They look at their arguments one by one, where they are called.
+        // Placeholders: `exec` evaluates these itself in order to short-circuit.
         "and" | "or" => function(&[Any], true, |_, _| Ok(Value::Missing)),
         "not" => function(&[Any], false, |a, _| Ok(Value::Bool(!a[0].is_true()))),
         "len" => function(&[Any], false, length),
@@ -64,7 +64,7 @@ fn length(arguments: &[Value], _: &Context<'_>) -> Outcome {
     Ok(Value::Int(length as i64))
 }
 
-/// A position below `length`.
+/// Converts a value to an index below `length`.
 fn position(at: &Value, length: usize) -> Result<usize, Failure> {
     let at = match at {
         Value::Int(n) => *n,
@@ -177,7 +177,7 @@ fn compare(arguments: &[Value]) -> Result<Option<Ordering>, Failure> {
     }
 }
 
-/// Text for HTML.
+/// Escapes text for HTML.
 pub fn html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -194,7 +194,7 @@ pub fn html(text: &str) -> String {
     out
 }
 
-/// Text for JavaScript.
+/// Escapes text for JavaScript.
 fn js(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -210,7 +210,7 @@ fn js(text: &str) -> String {
     out
 }
 
-/// Text for a query string: spaces become `+`.
+/// Escapes text for a query string. Spaces become `+`.
 pub fn query_escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for b in text.bytes() {

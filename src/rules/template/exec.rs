@@ -1,9 +1,9 @@
-//! Carries out a template.
+//! Executes a template.
 //!
-//! *Invariants:* messages name the place that Go's `text/template` names, whatever was looked at last. Output and work are
-//! bounded. Nothing waits: a query whose result is not there ends the attempt, and its text is handed out.
+//! *Invariants:* as in Go's `text/template`, an error points at the node visited last. Output and work are limited.
+//! Execution never waits: if a query result is missing, it stops and returns the query text.
 //!
-//! *Not here:* what functions do (`functions`, `builtins`).
+//! *Not here:* function implementations (`functions`, `builtins`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,21 +15,19 @@ use super::tree::{Branch, Command, Expr, Node, Pipeline, ShownCall, Trees, What}
 use super::value::Value;
 use crate::model::labels::Quoted;
 
-/// Most lists of nodes within each other, those of called templates included: each takes some of the stack.
+/// Maximum nesting of node lists, including called templates. Each level uses stack space.
 const DEEPEST: usize = 100;
-/// Most nodes that are carried out.
+/// Maximum number of nodes executed.
 const MOST_STEPS: usize = 1_000_000;
-/// Most numbers that a range goes over.
+/// Largest integer that `range` iterates over.
 const MOST_NUMBERS: i64 = 10_000;
-/// Longest output, bytes.
 const MOST_BYTES: usize = 1 << 20;
 
-/// Why a template has no output.
+/// The reason execution ended early.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Stop {
-    /// It is wrong.
     Failed(String),
-    /// It needs the result of this query.
+    /// The result of this query is needed first.
     Needs(String),
     Break,
     Continue,
@@ -37,7 +35,7 @@ pub enum Stop {
 
 type Done<T> = Result<T, Stop>;
 
-/// What a message is about.
+/// The node that an error message points at.
 #[derive(Clone, Copy)]
 enum Place<'a> {
     Expr(&'a Expr),
@@ -52,7 +50,7 @@ struct State<'a> {
     text: &'a str,
     trees: &'a Trees,
     context: &'a Context<'a>,
-    /// The template that is carried out.
+    /// The name of the template being executed.
     template: &'a str,
     place: Option<Place<'a>>,
     variables: Vec<(&'a str, Value)>,
@@ -61,7 +59,7 @@ struct State<'a> {
     steps: usize,
 }
 
-/// The output of a parsed `text`, given `data`.
+/// Executes `trees`, parsed from `text`, on `data` and returns the output.
 pub fn execute(name: &str, text: &str, trees: &Trees, data: Value, context: &Context<'_>) -> Done<String> {
     let mut state = State {
         name,
@@ -256,7 +254,7 @@ impl<'a> State<'a> {
         })
     }
 
-    /// A field, a variable, or fields of something; the last one may be a method that takes arguments.
+    /// Evaluates a field, variable or field chain. The last name may be a method with arguments.
     fn fielded(&mut self, dot: &Value, expr: &'a Expr, arguments: &'a [Expr], last: Option<Value>) -> Done<Value> {
         self.place = Some(Place::Expr(expr));
         let (mut value, names): (Value, &'a [Box<str>]) = match &expr.what {
@@ -339,7 +337,7 @@ impl<'a> State<'a> {
         self.checked(value, kind)
     }
 
-    /// Refuses a value that a parameter does not take.
+    /// Checks a value against the parameter's type.
     fn checked(&self, value: Value, kind: Kind) -> Done<Value> {
         match (&value, kind) {
             (Value::Missing, Kind::Any) => Ok(Value::Nil),
@@ -374,7 +372,7 @@ impl<'a> State<'a> {
             }
             _ => {}
         }
-        // These look at no more than they have to.
+        // `and` and `or` short-circuit.
         if let "and" | "or" = name {
             let mut value = Value::Missing;
             for argument in arguments {
@@ -404,7 +402,7 @@ impl<'a> State<'a> {
     }
 }
 
-/// Keys and values of what a range goes over; `None` if it cannot.
+/// The keys and values that `range` iterates over, or `None` if the value is not iterable.
 fn items(of: &Value) -> Option<Vec<(Value, Value)>> {
     let numbered = |values: Vec<Value>| (0..).map(Value::Int).zip(values).collect();
     let keyed = |map: &BTreeMap<String, Value>| map.iter().map(|(k, v)| (Value::text(&**k), v.clone())).collect();

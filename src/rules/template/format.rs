@@ -1,18 +1,18 @@
-//! Values as text, as Go's `fmt` writes them.
+//! Formats values like Go's `fmt`.
 //!
-//! *Invariants:* a wrong verb is no error: the text says so, `%!d(float64=0.5)`.
+//! *Invariants:* an invalid verb is reported in the output, as in `%!d(float64=0.5)`, and is not an error.
 //!
-//! *Not here:* the shortest digits of floats (`model::number`), times (`time`).
+//! *Not here:* shortest float formatting (`model::number`), times (`time`).
 
 use super::time::{show_duration, show_time};
 use super::value::Value;
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision};
 
-/// Widest that a value is made, characters.
+/// Maximum literal width or precision, in characters.
 const WIDEST: usize = 10_000;
 
-/// Appends what an action gives: Go follows a pointer there.
+/// Appends the result of an action. Go dereferences pointers there, so a sample has no leading `&`.
 pub fn print_result(out: &mut String, value: &Value) {
     let start = out.len();
     print(out, value);
@@ -71,7 +71,7 @@ fn list<'a>(out: &mut String, (open, close): (&str, &str), values: impl Iterator
     out.push_str(close);
 }
 
-/// Values one after another, with a space between two of which neither is a text.
+/// Go's `Sprint`: adds a space between two values if neither is a string.
 pub fn sprint(values: &[Value]) -> String {
     let mut out = String::new();
     let mut after_text = true;
@@ -86,7 +86,7 @@ pub fn sprint(values: &[Value]) -> String {
     out
 }
 
-/// Values with spaces between them, and a line end.
+/// Go's `Sprintln`: separates values with spaces and appends a newline.
 pub fn sprintln(values: &[Value]) -> String {
     let mut out = String::new();
     for (i, value) in values.iter().enumerate() {
@@ -99,7 +99,7 @@ pub fn sprintln(values: &[Value]) -> String {
     out
 }
 
-/// How a value is written.
+/// The flags, width and precision of a verb.
 #[derive(Debug, Clone, Copy, Default)]
 struct Flags {
     plus: bool,
@@ -111,7 +111,7 @@ struct Flags {
     precision: Option<usize>,
 }
 
-/// Values as `format` says.
+/// Go's `Sprintf`.
 pub fn sprintf(format: &str, values: &[Value]) -> String {
     let (mut out, mut next, mut reordered) = (String::new(), 0, false);
     let mut rest = format;
@@ -175,7 +175,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
     out
 }
 
-/// Reads `[n]`, which says which value comes next.
+/// Parses an explicit argument index, `[n]`, and returns whether there was one.
 fn choose(rest: &mut &str, next: &mut usize, values: usize) -> bool {
     let Some((index, after)) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) else { return false };
     let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=values).contains(index)) else { return false };
@@ -226,14 +226,14 @@ fn wrong_verb(out: &mut String, flags: Flags, verb: char, value: &Value) {
     out.push(')');
 }
 
-/// Appends a text as wide as it should be.
+/// Appends text padded to the requested width.
 fn pad(out: &mut String, flags: Flags, text: &str) {
     let missing = flags.width.unwrap_or(0).saturating_sub(text.chars().count());
     let fill = if flags.zero { "0" } else { " " }.repeat(missing);
     if flags.minus { out.extend([text, &fill]) } else { out.extend([fill.as_str(), text]) }
 }
 
-/// The same of a number, whose sign stands before zeros.
+/// Appends a padded number. The sign precedes any zero padding.
 fn pad_number(out: &mut String, flags: Flags, is_negative: bool, unsigned: &str) {
     let sign = match (is_negative, flags.plus, flags.space) {
         (true, ..) => "-",
@@ -272,7 +272,7 @@ fn float(out: &mut String, flags: Flags, verb: char, v: f64) {
     pad_number(out, flags, v.is_sign_negative(), &text);
 }
 
-/// With an exponent of two digits at least.
+/// Scientific notation with an exponent of at least two digits.
 fn scientific(v: f64, decimals: usize) -> String {
     let text = format!("{v:.decimals$e}");
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -280,13 +280,13 @@ fn scientific(v: f64, decimals: usize) -> String {
     format!("{mantissa}e{sign}{digits:0>2}")
 }
 
-/// With a binary exponent of two digits at least.
+/// Hexadecimal notation with a binary exponent of at least two digits.
 fn hexadecimal(v: f64, precision: Option<usize>) -> String {
     const DIGITS: usize = 13;
     let (bits, mut exponent) = (v.to_bits(), (v.to_bits() >> 52) as i64 - 1023);
     let mut mantissa = bits & ((1 << 52) - 1) | 1 << 52;
     if exponent == -1023 {
-        // Zero, or less than what has a leading one.
+        // Zero or a subnormal number.
         let fraction = bits & ((1 << 52) - 1);
         let missing = fraction.leading_zeros().min(63) - 11;
         (mantissa, exponent) = (fraction << missing, if fraction == 0 { 0 } else { -1022 - i64::from(missing) });
@@ -330,7 +330,7 @@ fn integer(out: &mut String, flags: Flags, verb: char, n: i128, value: &Value) {
         }
         _ => return wrong_verb(out, flags, verb, value),
     };
-    // A precision is the least number of digits.
+    // The precision is the minimum number of digits.
     let digits = format!("{digits:0>width$}", width = flags.precision.unwrap_or(0));
     pad_number(out, flags, n < 0, &digits);
 }

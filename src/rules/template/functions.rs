@@ -1,8 +1,8 @@
-//! The functions that templates may call: those of Prometheus, and those that Go brings (`builtins`).
+//! Prometheus's template functions. Go's own are in `builtins`.
 //!
-//! *Invariants:* what a function makes of a value is what Prometheus makes of it, digit for digit.
+//! *Invariants:* each function returns exactly the same output as in Prometheus.
 //!
-//! *Not here:* when they are called (`exec`).
+//! *Not here:* calling the functions (`exec`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,21 +16,19 @@ use crate::model::number::{format_g, format_g_precision, parse_float};
 use crate::model::regexp::{Search, SyntaxError};
 use crate::model::time::parse_duration_ms;
 
-/// Answers a query of a template: `None` if its result is not there yet.
+/// Looks up the result of a template query. Returns `None` if the query has not run yet.
 pub type Answers<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
 
-/// What functions know besides their arguments.
+/// The inputs available to functions besides their arguments.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
-    /// The time of the evaluation, milliseconds.
+    /// The evaluation time.
     pub now_ms: i64,
-    /// Where users reach this cluster, where functions may say so.
+    /// The cluster's external URL. Functions that need it fail if it is `None`.
     pub external_url: Option<&'a str>,
-    /// Results of queries.
     pub answers: Answers<'a>,
 }
 
-/// Why a function has no value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Failure {
     Wrong(String),
@@ -40,7 +38,7 @@ pub enum Failure {
 
 type Outcome = Result<Value, Failure>;
 
-/// What a parameter takes.
+/// The type of a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Any,
@@ -50,7 +48,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The name of the type.
+    /// The Go type name.
     pub fn type_name(self) -> &'static str {
         match self {
             Self::Any => "interface {}",
@@ -61,10 +59,9 @@ impl Kind {
     }
 }
 
-/// A function.
 #[derive(Clone, Copy)]
 pub struct Function {
-    /// Parameters.
+    /// The types of the required parameters.
     pub fixed: &'static [Kind],
     /// Whether more arguments may follow.
     pub more: bool,
@@ -76,7 +73,7 @@ pub fn exists(name: &str) -> bool {
     named(name).is_some()
 }
 
-/// A function by its name.
+/// Looks up a Prometheus function or a Go built-in.
 pub fn named(name: &str) -> Option<Function> {
     use Kind::{Any, Sample, Samples, Text};
     let function = |fixed, run| Some(Function { fixed, more: false, run });
@@ -129,7 +126,7 @@ pub fn named(name: &str) -> Option<Function> {
     }
 }
 
-/// The text that a checked argument is.
+/// The string in a type-checked argument.
 pub(super) fn text(value: &Value) -> &str {
     if let Value::Text(text) = value { text } else { "" }
 }
@@ -171,7 +168,7 @@ fn arguments(arguments: &[Value], _: &Context<'_>) -> Outcome {
 }
 
 fn external_url<'a>(context: &Context<'a>) -> Result<&'a str, Failure> {
-    // What Prometheus says where it has none.
+    // This is Prometheus's error when it has no external URL.
     let none = || Failure::Wrong("runtime error: invalid memory address or nil pointer dereference".into());
     context.external_url.ok_or_else(none)
 }
@@ -181,7 +178,7 @@ fn path_of(url: &str) -> &str {
     after.find('/').map_or("", |slash| &after[slash..])
 }
 
-/// The number that a value stands for.
+/// Converts a value to a float.
 fn float(value: &Value) -> Result<f64, Failure> {
     match value {
         Value::Float(v) => Ok(*v),
@@ -202,12 +199,12 @@ fn float(value: &Value) -> Result<f64, Failure> {
     }
 }
 
-/// Four significant digits.
+/// Formats with four significant digits.
 fn four(v: f64) -> String {
     format_g_precision(v, 4)
 }
 
-/// Makes numbers from 1 to `base` of larger ones, with the prefix that says how.
+/// Scales a number down to between 1 and `base`, and returns it with its unit prefix.
 fn scaled(mut v: f64, base: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
@@ -219,7 +216,7 @@ fn scaled(mut v: f64, base: f64, prefixes: &[&'static str]) -> (f64, &'static st
     (v, prefix)
 }
 
-/// The same of numbers below 1.
+/// Scales up a number below 1, and returns it with its unit prefix.
 fn magnified(mut v: f64) -> (f64, &'static str) {
     let mut prefix = "";
     for next in ["m", "u", "n", "p", "f", "a", "z", "y"] {
@@ -262,7 +259,7 @@ fn humanize_duration(v: f64) -> String {
         return format!("{}{prefix}s", four(v));
     }
     let (sign, v) = if v < 0.0 { ("-", -v) } else { ("", v) };
-    // As Go converts what does not fit.
+    // Matches Go's conversion on overflow.
     let whole = if v >= 9_223_372_036_854_775_808.0 { i64::MIN } else { v as i64 };
     let (seconds, minutes, hours, days) = (whole % 60, whole / 60 % 60, whole / 3600 % 24, whole / 86_400);
     match (days, hours, minutes) {
@@ -273,7 +270,7 @@ fn humanize_duration(v: f64) -> String {
     }
 }
 
-/// Seconds as nanoseconds.
+/// Converts seconds to nanoseconds.
 fn nanoseconds(seconds: f64, what: &str) -> Result<i64, Failure> {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     let ns = seconds * 1e9;
@@ -290,7 +287,7 @@ fn humanize_timestamp(arguments: &[Value], _: &Context<'_>) -> Outcome {
     if !v.is_finite() {
         return Ok(Value::text(four(v)));
     }
-    // Prometheus counts milliseconds.
+    // Prometheus truncates to milliseconds.
     let ms = nanoseconds(v, "timestamp")? / 1_000_000;
     Ok(Value::text(show_time(ms * 1_000_000)))
 }
@@ -307,7 +304,7 @@ fn link(expr: &str, tab: u8) -> String {
     format!("/graph?g0.expr={}&g0.tab={tab}", builtins::query_escape(expr))
 }
 
-/// Host and port of an address; `None` if it has no port or is none.
+/// Splits an address into host and port. Returns `None` if it is malformed or has no port.
 fn split_port(address: &str) -> Option<(&str, &str)> {
     if let Some(rest) = address.strip_prefix('[') {
         let (host, port) = rest.split_once("]:")?;
@@ -330,7 +327,7 @@ fn without_domain(address: &str) -> String {
     }
 }
 
-/// The only character that a conversion makes, or the same one: Go knows no others.
+/// Returns the converted character, or `c` if the conversion yields several. Go maps case one to one.
 fn single(c: char, mut converted: impl Iterator<Item = char>) -> char {
     match (converted.next(), converted.next()) {
         (Some(only), None) => only,
@@ -346,7 +343,7 @@ fn lower(c: char) -> char {
     single(c, c.to_lowercase())
 }
 
-/// The first letter of each word in title case.
+/// Converts the first letter of each word to title case.
 fn title(text: &str) -> String {
     let separates = |c: char| match c.is_ascii() {
         true => !(c.is_ascii_alphanumeric() || c == '_'),
@@ -357,7 +354,7 @@ fn title(text: &str) -> String {
         let begins = separates(std::mem::replace(&mut before, c));
         match c {
             c if !begins => c,
-            // Two letters in one character have a form of their own.
+            // Digraphs have their own title-case form.
             'Ǆ' | 'ǅ' | 'ǆ' => 'ǅ',
             'Ǉ' | 'ǈ' | 'ǉ' => 'ǈ',
             'Ǌ' | 'ǋ' | 'ǌ' => 'ǋ',
@@ -368,7 +365,7 @@ fn title(text: &str) -> String {
     titled.collect()
 }
 
-/// Labels as templates see them.
+/// Converts label pairs to a template map.
 pub fn strings<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Strings {
     Arc::new(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }

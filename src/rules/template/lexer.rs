@@ -1,8 +1,8 @@
-//! Cuts a template into text and the words of its actions.
+//! Splits a template into text and action tokens.
 //!
-//! *Invariants:* tokens come in the order of the text; after an error or the end nothing follows.
+//! *Invariants:* tokens are returned in source order. Nothing follows an error or the end of input.
 //!
-//! *Not here:* which words may follow each other (`parser`).
+//! *Not here:* the grammar (`parser`).
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,6 @@ const OPEN: &str = "{{";
 const CLOSE: &str = "}}";
 const COMMENT: (&str, &str) = ("/*", "*/");
 
-/// What a token is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Error,
@@ -41,22 +40,21 @@ pub enum Kind {
     Keyword,
 }
 
-/// A word, and where it begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     pub kind: Kind,
-    /// Byte in the text.
+    /// Byte offset in the source.
     pub at: usize,
-    /// Line from 1.
+    /// Line number, starting at 1.
     pub line: usize,
     pub text: String,
 }
 
-/// Words that begin an action of their own.
+/// Keywords that start a control action.
 const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
 
 impl Token {
-    /// As error messages name it.
+    /// Formats the token for error messages.
     pub fn shown(&self) -> String {
         match self.kind {
             Kind::Eof => "EOF".into(),
@@ -71,7 +69,6 @@ impl Token {
     }
 }
 
-/// Reads tokens one after another.
 pub struct Lexer<'a> {
     text: &'a str,
     at: usize,
@@ -103,7 +100,7 @@ impl<'a> Lexer<'a> {
         Self { text, at: 0, line: 1, in_action: false, parens: 0, ready: VecDeque::new(), ended: false }
     }
 
-    /// The next token; at the end [`Kind::Eof`] again and again.
+    /// Returns the next token. At the end of input, keeps returning [`TemplateTokenKind::Eof`].
     pub fn next(&mut self) -> Token {
         loop {
             if let Some(token) = self.ready.pop_front() {
@@ -124,7 +121,7 @@ impl<'a> Lexer<'a> {
         self.rest().chars().next()
     }
 
-    /// Takes `len` bytes as a token.
+    /// Emits the next `len` bytes as a token.
     fn emit(&mut self, kind: Kind, len: usize) {
         let text = self.rest()[..len].to_owned();
         let (at, line) = (self.at, self.line);
@@ -142,7 +139,7 @@ impl<'a> Lexer<'a> {
         self.ended = true;
     }
 
-    /// Text up to the next action, and its delimiter.
+    /// Scans the text up to the next action, and the opening delimiter.
     fn outside(&mut self) {
         let Some(open) = self.rest().find(OPEN) else {
             if !self.rest().is_empty() {
@@ -239,7 +236,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Spaces, but for the last one if it belongs to the closing delimiter.
+    /// Scans spaces, except a final one that belongs to a trimming close delimiter.
     fn space(&mut self) {
         let rest = self.rest();
         let mut len = rest.len() - rest.trim_start_matches(is_space).len();
@@ -271,7 +268,7 @@ impl<'a> Lexer<'a> {
         next.is_none_or(|c| is_space(c) || matches!(c, '.' | ',' | '|' | ':' | ')' | '(')) || rest.starts_with(CLOSE)
     }
 
-    /// A variable or a field, or the dot alone.
+    /// Scans a variable, a field or a lone dot.
     fn name(&mut self, kind: Kind) {
         let rest = &self.rest()[1..];
         if self.ends(rest) {
@@ -330,7 +327,7 @@ impl<'a> Lexer<'a> {
     }
 }
 
-/// Whether an action that begins like this trims the text before it.
+/// Whether an action starts with the marker that trims the preceding text.
 fn trims_left(action: &str) -> bool {
     action.strip_prefix('-').is_some_and(|rest| rest.starts_with(is_space))
 }

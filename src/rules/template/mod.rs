@@ -1,9 +1,9 @@
 //! Templates of labels and annotations: Go's `text/template` with the functions of Prometheus.
 //!
-//! *Invariants:* an output or an error is the text that Prometheus writes. No template stops a node: depth, work and output
-//! are bounded.
+//! *Invariants:* output and error messages match Prometheus. Depth, work and output are limited, so no template can
+//! bring down a node.
 //!
-//! *Not here:* what becomes of an alert whose template is wrong (`rules::alert`).
+//! *Not here:* the state of an alert whose template fails (`rules::alert`).
 
 mod builtins;
 mod exec;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub use functions::strings;
 pub use value::{Data, Sample, Strings, Value};
 
-/// Prometheus puts this before each text, so it counts in the columns of messages.
+/// Prometheus prepends this to every template, so it shifts the columns in error messages.
 const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
                            {{$value := .Value}}";
 
@@ -36,10 +36,10 @@ pub struct Template {
     trees: Arc<tree::Trees>,
 }
 
-/// The result of a query of a template, or why it has none.
+/// The result or error of a template query.
 pub type Answer = Result<Arc<Vec<Arc<Sample>>>, String>;
 
-/// Answers to the queries of templates, by their text.
+/// Template query results, keyed by query text.
 pub type Answers = BTreeMap<String, Answer>;
 
 /// A template needs the result of this query first.
@@ -47,14 +47,14 @@ pub type Answers = BTreeMap<String, Answer>;
 pub struct Needs(pub String);
 
 impl Template {
-    /// Reads a template of the alert `alert`.
+    /// Parses a template of the alert named `alert`.
     pub fn parse(alert: &str, text: &str) -> Result<Self, String> {
         let (name, text) = (format!("__alert_{alert}"), format!("{DEFINITIONS}{text}"));
         let trees = parser::parse(&name, &text)?;
         Ok(Self { name: name.into(), text: text.into(), trees: Arc::new(trees) })
     }
 
-    /// The output for an alert at a time in milliseconds. An error becomes part of it, as in Prometheus.
+    /// Expands the template at `now_ms`. As in Prometheus, an execution error is returned as the output.
     pub fn expand(
         &self,
         data: &Arc<Data>,
@@ -71,7 +71,7 @@ impl Template {
                 let name = &self.name;
                 Ok(format!("<error expanding template: error executing template {name}: {why}>"))
             }
-            // The parser lets none out of a range.
+            // Unreachable: the parser rejects these outside a `range`.
             Err(exec::Stop::Break | exec::Stop::Continue) => Ok(String::new()),
         }
     }

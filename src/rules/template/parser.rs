@@ -1,8 +1,8 @@
-//! Makes trees of tokens.
+//! Parses template tokens into syntax trees.
 //!
-//! *Invariants:* errors are those of Go's `text/template`, word for word: people look them up. Nesting is bounded.
+//! *Invariants:* errors match Go's `text/template` word for word, because users search for them. Nesting is limited.
 //!
-//! *Not here:* words (`lexer`), what functions do (`functions`).
+//! *Not here:* tokenising (`lexer`), function implementations (`functions`).
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::tree::{Branch, Command, Expr, Node, Pipeline, Trees, What};
 use crate::model::labels::Quoted;
 use crate::model::number::parse_float;
 
-/// Deepest nesting of actions and parentheses.
+/// Maximum nesting of actions and parentheses.
 const DEEPEST: usize = 100;
 
-/// Parses a text; `name` stands in messages.
+/// Parses a template. `name` appears in error messages.
 pub fn parse(name: &str, text: &str) -> Result<Trees, String> {
     let mut parser = Parser {
         name,
@@ -35,18 +35,18 @@ pub fn parse(name: &str, text: &str) -> Result<Trees, String> {
 struct Parser<'a> {
     name: &'a str,
     lexer: Lexer<'a>,
-    /// Tokens that were looked at and not taken, the next one last.
+    /// Stack of lookahead tokens, with the next one on top.
     ahead: Vec<Token>,
     /// Line of the last token.
     line: usize,
     variables: Vec<Box<str>>,
-    /// Enclosing ranges.
+    /// Number of enclosing `range` actions.
     ranges: usize,
     depth: usize,
     trees: Trees,
 }
 
-/// What ends a list of nodes.
+/// The action that terminates a list of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     End,
@@ -59,7 +59,7 @@ impl End {
     }
 }
 
-/// A node, or what ends its list.
+/// A node or a list terminator.
 enum Piece {
     Node(Node),
     /// A definition or a comment.
@@ -117,7 +117,7 @@ impl Parser<'_> {
         if token.kind == Kind::Close { Ok(()) } else { self.unexpected(&token, context) }
     }
 
-    /// Counts what encloses `work`.
+    /// Runs `work` one nesting level deeper, enforcing the depth limit.
     fn nested<T>(&mut self, work: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
         self.depth += 1;
         if self.depth > DEEPEST {
@@ -226,7 +226,7 @@ impl Parser<'_> {
         }
     }
 
-    /// A name in quotes; with the byte at which it begins.
+    /// Parses a quoted name, and returns it with its byte offset.
     fn quoted_name(&mut self, context: &str) -> Parsed<(usize, Box<str>)> {
         let token = self.next_word();
         match token.kind {
@@ -244,7 +244,7 @@ impl Parser<'_> {
     }
 
     fn body_of_definition(&mut self, context: &str) -> Parsed<Vec<Node>> {
-        // It sees no variables of the text around it.
+        // A definition cannot access the variables of the enclosing template.
         let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.ranges));
         let (body, end) = self.list()?;
         (self.variables, self.ranges) = outer;
@@ -315,7 +315,7 @@ impl Parser<'_> {
         }
     }
 
-    /// Reads a variable that gets the value of the pipeline; whether another one follows.
+    /// Parses a variable that the pipeline declares or assigns. Returns whether another one follows.
     fn declaration(&mut self, context: &str, pipeline: &mut Pipeline) -> Parsed<bool> {
         let variable = self.peek_word();
         if variable.kind != Kind::Variable {
@@ -369,7 +369,7 @@ impl Parser<'_> {
         if command.words.is_empty() { self.fail("empty command") } else { Ok(command) }
     }
 
-    /// A value and its fields.
+    /// Parses a term and any field accesses on it.
     fn operand(&mut self) -> Parsed<Option<Expr>> {
         let Some(mut term) = self.term()? else { return Ok(None) };
         let first = self.peek();
@@ -469,7 +469,7 @@ impl Parser<'_> {
 }
 
 impl Token {
-    /// The text in quotes, however long it is.
+    /// The quoted text, without truncation.
     fn shown_whole(&self) -> String {
         Quoted(&self.text).to_string()
     }

@@ -1,6 +1,6 @@
-//! Texts in quotes, as Go's `strconv.Unquote` reads them.
+//! Unquotes string literals like Go's `strconv.Unquote`.
 
-/// The text that stands in quotes of any kind; `None` if an escape is wrong.
+/// Unquotes a literal in any kind of quotes. Returns `None` if an escape is invalid.
 pub fn unquote(quoted: &str) -> Option<String> {
     let quote = quoted.chars().next()?;
     let inner = quoted.get(1..quoted.len().checked_sub(1)?)?;

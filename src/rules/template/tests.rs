@@ -1,4 +1,4 @@
-//! Templates as Prometheus expands them: its own cases and recorded ones, from the shared test data.
+//! Compares template expansion with Prometheus, using upstream and recorded cases from the shared test data.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::rules::result::answer_of;
 use crate::testkit::shared;
 
 const NOW_MS: i64 = 1_353_755_652_000;
-/// A duration of the test data, and the one that Prometheus' own test has, whose output stands beside it.
+/// An incorrect input in the test data, and the value from Prometheus's own test that matches the expected output.
 const WRONG_DURATION: (f64, f64) = (-2_117_045.0, -183_845.0);
 
 fn cases(part: &str) -> Vec<Json> {
@@ -26,7 +26,7 @@ fn cases(part: &str) -> Vec<Json> {
     all[part].as_array().unwrap().clone()
 }
 
-/// Numbers of a case, where infinities are texts.
+/// Reads a number from a test case. Infinities are stored as strings.
 fn number(json: &Json) -> f64 {
     json.as_f64().unwrap_or_else(|| json.as_str().unwrap().trim_start_matches('+').parse().unwrap())
 }
@@ -71,7 +71,7 @@ fn sample(labels: &Json, value: &Json) -> Sample {
 fn texts_are_expanded_as_prometheus_expands_them() {
     let (mut wrong, mut checked) = (Vec::new(), 0);
     for case in cases("expander") {
-        // Consoles are pages of HTML and have options of their own; there are none here.
+        // Skip console templates, which use HTML and their own options. Metrolith has no consoles.
         if case["html"] == true || case["options"].as_array().is_some_and(|options| !options.is_empty()) {
             continue;
         }
@@ -173,7 +173,7 @@ fn values_are_printed_as_by_go() {
     let answers = Answers::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
     let data = Arc::new(data);
     let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &answers).unwrap();
-    // What promtool 2.42 prints.
+    // The expected values come from promtool 2.42.
     let numbers = expand("{{ printf \"%x|%X|%x|%x|%8x|%+x|%x\" 0.1 255.5 0.0 -1e-310 1.0 2.0 1e300 }}");
     let want =
         "0x1.999999999999ap-04|0X1.FFP+07|0x0p+00|-0x1.2688b70e62bp-1030| 0x1p+00|+0x1p+01|0x1.7e43c8800759cp+996";

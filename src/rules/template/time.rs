@@ -1,8 +1,8 @@
-//! Times and durations in templates, as Go's `time` writes them.
+//! Formats times and durations like Go's `time` package.
 //!
 //! *Invariants:* times are in UTC.
 //!
-//! *Not here:* reading the clock: a template is told the time.
+//! *Not here:* reading the clock; the caller passes in the evaluation time.
 
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Weekday};
@@ -25,7 +25,7 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
-/// What layouts are made of, longer ones before those that they begin with.
+/// The elements of a Go time layout. Each is listed before any element that is a prefix of it.
 const PARTS: [&str; 33] = [
     "January",
     "Jan",
@@ -62,13 +62,13 @@ const PARTS: [&str; 33] = [
     "5",
 ];
 
-/// The date and time of nanoseconds since the Unix epoch: any of 64 bits has one.
+/// Converts nanoseconds since the Unix epoch to a date and time. Every `i64` is in range.
 fn civil(ns: i64) -> DateTime {
     let time = Timestamp::from_nanosecond(i128::from(ns)).unwrap_or(Timestamp::UNIX_EPOCH);
     TimeZone::UTC.to_datetime(time)
 }
 
-/// As `fmt` prints a time: `2015-06-23 13:19:44.128 +0000 UTC`.
+/// Formats a time like Go's `fmt`: `2015-06-23 13:19:44.128 +0000 UTC`.
 pub fn show_time(ns: i64) -> String {
     format_time(ns, "2006-01-02 15:04:05.999999999 -0700 MST")
 }
@@ -85,7 +85,7 @@ fn weekday(time: &DateTime) -> &'static str {
     }
 }
 
-/// A time as a layout shows the second of January 2006, 15:04:05.
+/// Formats a time with a Go layout, whose reference time is 2 January 2006, 15:04:05.
 pub fn format_time(ns: i64, layout: &str) -> String {
     let time = civil(ns);
     let (mut out, mut rest) = (String::new(), layout);
@@ -109,13 +109,13 @@ pub fn format_time(ns: i64, layout: &str) -> String {
     out
 }
 
-/// Whether a layout goes on with this part; `Jan` and `Mon` may be the beginning of another word.
+/// Whether `rest` starts with this layout element. `Jan` and `Mon` do not count at the start of a longer word.
 fn begins(rest: &str, part: &str) -> bool {
     let Some(after) = rest.strip_prefix(part) else { return false };
     !(matches!(part, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()))
 }
 
-/// Length of `.000` or `.999` at the beginning.
+/// The length of a leading fractional-seconds element, such as `.000` or `.999`.
 fn fraction(rest: &str) -> Option<usize> {
     let digits = rest.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
@@ -165,7 +165,7 @@ fn show_part(time: &DateTime, part: &str) -> String {
     }
 }
 
-/// As Go prints a duration: `1h30m0s`, `1.5s`, `100ms`.
+/// Formats a duration like Go: `1h30m0s`, `1.5s`, `100ms`.
 pub fn show_duration(ns: i64) -> String {
     let (sign, positive) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
     let with = |unit: u64, name: &str| {
@@ -200,7 +200,7 @@ fn show_seconds(ns: u64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// What a method of a time or duration gives; `None` if there is none of this name.
+/// Calls a method on a time or duration. Returns `None` if there is no such method.
 pub fn method_of(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
     let wants = |n: usize| {
         let have = arguments.len();

@@ -1,6 +1,6 @@
-//! A template as a tree.
+//! The syntax tree of a template.
 //!
-//! *Invariants:* nodes know the byte at which they begin and print as they would be written: messages quote them.
+//! *Invariants:* nodes record their byte offset and print as source text, because error messages quote them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,28 +11,27 @@ use crate::model::labels::Quoted;
 /// A part of an action that has a value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Expr {
-    /// Byte in the text at which it begins.
+    /// Byte offset in the source.
     pub at: usize,
     pub what: What,
 }
 
-/// What an expression is.
 #[derive(Debug, Clone, PartialEq)]
 pub enum What {
     Dot,
     Nil,
     Bool(bool),
-    /// An integer, as it is written.
+    /// The value and its source text.
     Int(i64, Box<str>),
-    /// A float, as it is written.
+    /// The value and its source text.
     Float(f64, Box<str>),
-    /// A text, and how it is written.
+    /// The unquoted string and its source text.
     Text(Box<str>, Box<str>),
     /// `.a.b`
     Field(Vec<Box<str>>),
     /// `$x.a.b`: the variable with its `$`, and fields.
     Variable(Box<str>, Vec<Box<str>>),
-    /// Fields of something else.
+    /// Field accesses on another expression.
     Chain(Box<Expr>, Vec<Box<str>>),
     /// The name of a function.
     Function(Box<str>),
@@ -43,22 +42,21 @@ pub enum What {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Command {
     pub at: usize,
-    /// At least one.
+    /// Never empty.
     pub words: Vec<Expr>,
 }
 
-/// Commands of which each gets the value of the one before it.
+/// A sequence of commands, each receiving the previous command's value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pipeline {
     pub at: usize,
-    /// Variables that get the value.
+    /// The variables that receive the result.
     pub variables: Vec<Box<str>>,
-    /// They exist already.
+    /// Whether the variables are assigned (`=`) rather than declared (`:=`).
     pub assigns: bool,
     pub commands: Vec<Command>,
 }
 
-/// A piece of a template.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Node {
     Text(Box<str>),
@@ -66,13 +64,13 @@ pub enum Node {
     If(Branch),
     With(Branch),
     Range(Branch),
-    /// Byte of its name, the name, its data.
+    /// A template call: the byte offset of the name, the name and the argument.
     Template(usize, Box<str>, Option<Pipeline>),
     Break,
     Continue,
 }
 
-/// A condition or a list, and what follows from it.
+/// The pipeline, body and `else` branch of an `if`, `with` or `range`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Branch {
     pub pipeline: Pipeline,
@@ -80,7 +78,7 @@ pub struct Branch {
     pub otherwise: Vec<Node>,
 }
 
-/// A parsed text, with what it defines by name.
+/// A parsed template and the named templates that it defines.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Trees {
     pub root: Vec<Node>,
@@ -134,7 +132,7 @@ impl fmt::Display for Pipeline {
     }
 }
 
-/// A call of another template as it is written.
+/// Displays a template call as source text.
 pub struct ShownCall<'a>(pub &'a str, pub Option<&'a Pipeline>);
 
 impl fmt::Display for ShownCall<'_> {

@@ -1,6 +1,6 @@
 //! Values that templates work with.
 //!
-//! *Invariants:* each has a type of Go's, whose name stands in messages.
+//! *Invariants:* each value corresponds to a Go type, whose name appears in error messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,60 +8,49 @@ use std::sync::Arc;
 /// Names and values of labels.
 pub type Strings = Arc<BTreeMap<String, String>>;
 
-/// A value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
-    /// Nothing: what a list or map does not have.
+    /// An absent list or map element, printed as `<no value>`.
     Missing,
-    /// `nil`.
     Nil,
-    /// Yes or no.
     Bool(bool),
-    /// A whole number.
     Int(i64),
-    /// A whole number that has no sign.
     Uint(u64),
-    /// Any other number.
     Float(f64),
-    /// A text.
     Text(Arc<str>),
-    /// Texts by name.
     Strings(Strings),
-    /// What `args` makes.
+    /// The map built by the `args` function.
     Arguments(Arc<BTreeMap<String, Value>>),
-    /// Any values.
     List(Arc<Vec<Value>>),
     /// The result of a query.
     Samples(Arc<Vec<Arc<Sample>>>),
-    /// One of them.
+    /// One sample of a query result.
     Sample(Arc<Sample>),
-    /// What a template is given.
+    /// The root data of a template.
     Data(Arc<Data>),
     /// A native histogram, as text.
     Histogram(Arc<str>),
     /// Nanoseconds since the Unix epoch.
     Time(i64),
-    /// Nanoseconds.
+    /// A duration in nanoseconds.
     Duration(i64),
 }
 
 /// A sample of a query's result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Sample {
-    /// With `__name__`.
+    /// Includes `__name__`.
     pub labels: Strings,
     /// A float or a histogram.
     pub value: Value,
 }
 
-/// What the templates of an alert are given.
+/// The data passed to an alert's templates.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Data {
     /// Labels of the result.
     pub labels: Strings,
-    /// Labels of all alerts of this cluster.
     pub external_labels: Strings,
-    /// Where users reach it.
     pub external_url: Arc<str>,
     /// The value of the result.
     pub value: Value,
@@ -71,12 +60,11 @@ const DATA: &str =
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }";
 
 impl Value {
-    /// A text.
     pub fn text(text: impl Into<Arc<str>>) -> Self {
         Self::Text(text.into())
     }
 
-    /// The name of its type.
+    /// The Go type name.
     pub fn type_name(&self) -> &'static str {
         match self {
             Self::Missing | Self::Nil => "<nil>",
@@ -97,7 +85,7 @@ impl Value {
         }
     }
 
-    /// Whether a condition takes it for true.
+    /// Whether the value counts as true in a condition.
     pub fn is_true(&self) -> bool {
         match self {
             Self::Missing | Self::Nil => false,

@@ -1,6 +1,6 @@
-//! What a test file says.
+//! Parses rule test files.
 //!
-//! *Invariants:* unknown fields are errors, unless they may be passed over.
+//! *Invariants:* unknown fields are errors unless `ignores_unknown` is set.
 //!
 //! *Not here:* running the tests (`run`).
 
@@ -12,64 +12,55 @@ use crate::model::Labels;
 use crate::promql::parse_metric;
 use crate::promql::series_values::{Written, parse_values};
 
-/// Interval where none is named, milliseconds.
 const INTERVAL_MS: i64 = 60_000;
 
-/// A test file.
 #[derive(Debug, Default)]
 pub struct TestFile {
-    /// Patterns of rule files, relative to this one.
+    /// Glob patterns of rule files, relative to the test file.
     pub rule_files: Vec<String>,
-    /// From one evaluation of all groups to the next, milliseconds.
+    /// The evaluation interval of all groups.
     pub interval_ms: i64,
-    /// Groups that are evaluated in this order.
+    /// Group names in evaluation order.
     pub order: Vec<String>,
     /// Whether floats may differ in the last bit.
     pub is_fuzzy: bool,
-    /// The tests.
     pub tests: Vec<Test>,
 }
 
-/// A test: its own samples, and what is expected of the rules.
+/// One test: input series and expected results.
 #[derive(Debug, Default)]
 pub struct Test {
-    /// Name, may be empty.
+    /// Empty for an unnamed test.
     pub name: String,
-    /// From one sample of a series to the next, milliseconds.
+    /// Time between the samples of an input series.
     pub interval_ms: i64,
-    /// Time of the first evaluation, milliseconds.
+    /// Time of the first evaluation.
     pub start_ms: i64,
-    /// Samples: labels and values as they are written.
+    /// The input series, as unparsed labels and values.
     pub series: Vec<(String, String)>,
-    /// Expected alerts.
     pub alerts: Vec<AlertCase>,
-    /// Expected results of queries.
     pub queries: Vec<QueryCase>,
-    /// Labels that templates see.
     pub external_labels: BTreeMap<String, String>,
-    /// Address that templates see.
     pub external_url: String,
 }
 
-/// The alerts of one name that fire at a time.
+/// The alerts with one name that are expected to fire at a given time.
 #[derive(Debug)]
 pub struct AlertCase {
-    /// After the beginning, milliseconds.
+    /// Evaluation time, relative to the start of the test.
     pub at_ms: i64,
-    /// Their name.
     pub name: String,
-    /// Labels and annotations.
+    /// The labels and annotations of each alert.
     pub expected: Vec<(BTreeMap<String, String>, BTreeMap<String, String>)>,
 }
 
-/// The result of a query at a time.
+/// The expected result of a query at a given time.
 #[derive(Debug)]
 pub struct QueryCase {
-    /// The query.
     pub expr: String,
-    /// After the beginning, milliseconds.
+    /// Evaluation time, relative to the start of the test.
     pub at_ms: i64,
-    /// Labels, value, and a native histogram instead of it.
+    /// The labels, float value and native histogram of each sample. A non-empty histogram replaces the value.
     pub expected: Vec<(String, f64, String)>,
 }
 
@@ -108,7 +99,7 @@ fn test(decoder: &mut Decoder, node: &Node, interval_ms: i64, wrong: &mut Option
     let fields = decoder.fields(node, "main.testGroup", &FIELDS);
     let start = decoder.text(fields.get("start_timestamp"));
     let start_ms = timestamp(&start).unwrap_or_else(|| {
-        wrong.get_or_insert(format!("invalid start_timestamp {start:?}: neither a time of RFC 3339 nor a number"));
+        wrong.get_or_insert(format!("invalid start_timestamp {start:?}: neither an RFC 3339 time nor a number"));
         0
     });
     let items = |decoder: &mut Decoder, name: &str, kind: &str| decoder.list(fields.get(name), kind);
@@ -133,7 +124,7 @@ fn test(decoder: &mut Decoder, node: &Node, interval_ms: i64, wrong: &mut Option
     }
 }
 
-/// A time as RFC 3339 or as seconds since the Unix epoch, milliseconds.
+/// Parses an RFC 3339 time or Unix seconds into milliseconds.
 fn timestamp(text: &str) -> Option<i64> {
     if text.is_empty() {
         return Some(0);
@@ -169,7 +160,7 @@ fn query_case(decoder: &mut Decoder, node: &Node) -> QueryCase {
     QueryCase { expr: decoder.text(fields.get("expr")), at_ms, expected }
 }
 
-/// Labels as a series or an expected sample has them: `up{job="a"}`.
+/// Parses the labels of an input series or expected sample, such as `up{job="a"}`.
 pub fn labels_of(text: &str) -> Result<Labels, String> {
     if text.trim().is_empty() {
         return Ok(Labels::empty());
@@ -181,7 +172,7 @@ pub fn labels_of(text: &str) -> Result<Labels, String> {
     }
 }
 
-/// A series with its samples, one for each interval.
+/// Parses an input series into its labels and one optional sample per interval.
 pub fn series_of((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
     let series = labels_of(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
     Ok((series, parse_values(values).map_err(|e| format!("values of {labels}: {e}"))?))

@@ -1,8 +1,8 @@
-//! Unit tests of rules, in the files that `promtool test rules` reads.
+//! Unit tests for rules, in the format of `promtool test rules`.
 //!
-//! *Invariants:* a verdict is the one that promtool gives.
+//! *Invariants:* a test passes exactly when it passes in promtool.
 //!
-//! *Not here:* files on disk and what is printed (`cli::rules`).
+//! *Not here:* file access and printing (`cli::rules`).
 
 mod cases;
 mod report;

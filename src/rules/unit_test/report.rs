@@ -1,4 +1,4 @@
-//! Expected and found results as text, laid out like those of promtool.
+//! Formats expected and actual results like promtool.
 
 use super::super::result::Element;
 use crate::model::Labels;
@@ -10,13 +10,13 @@ use crate::promql::histogram;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alert(pub Labels, pub Labels);
 
-/// Labels as a set, the name among them.
+/// Formats labels in braces, including the metric name.
 fn set(labels: &Labels) -> String {
     let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name}={}", Quoted(value))).collect();
     format!("{{{}}}", pairs.join(", "))
 }
 
-/// Alerts, numbered.
+/// Formats alerts as a numbered list.
 pub fn shown_alerts(alerts: &[Alert]) -> String {
     if alerts.is_empty() {
         return "[]".into();
@@ -29,7 +29,7 @@ pub fn shown_alerts(alerts: &[Alert]) -> String {
     format!("[{}\n{INDENT}]", all.join(","))
 }
 
-/// Samples in a line.
+/// Formats samples on one line.
 pub fn shown_samples(samples: &[Element]) -> String {
     if samples.is_empty() {
         return "nil".into();
@@ -41,7 +41,7 @@ pub fn shown_samples(samples: &[Element]) -> String {
     samples.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-/// The shortest digits with an exponent of two digits at least.
+/// The shortest scientific notation, with an exponent of at least two digits.
 fn scientific(v: f64) -> String {
     if !v.is_finite() {
         return crate::model::number::format_g(v);

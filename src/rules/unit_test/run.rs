@@ -1,9 +1,9 @@
-//! Runs the tests of a file, each over samples of its own.
+//! Runs the tests in a file, each on its own input series.
 //!
-//! *Invariants:* all groups are evaluated at every interval of the file, whatever their own one is, over the samples that there
-//! are by then. Queries come after the last evaluation.
+//! *Invariants:* every group is evaluated at the file's interval, ignoring its own, over the samples loaded so far.
+//! Query cases run after the last evaluation.
 //!
-//! *Not here:* what is said of a failure (`report`).
+//! *Not here:* formatting failures (`report`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -29,20 +29,18 @@ use crate::promql::memory::{MemorySource, Point};
 use crate::promql::series_values::parse_values;
 use crate::promql::{ParseOptions, parse};
 
-/// How tests are run.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunOptions {
-    /// How queries are parsed.
     pub parse: ParseOptions,
 }
 
-/// A rule while a test runs.
+/// A rule and its state during a test.
 struct Rule {
     compiled: CompiledRule,
     offset_ms: i64,
     alerts: Alerts,
     annotations: BTreeMap<Labels, BTreeMap<String, String>>,
-    /// The series of its last evaluation.
+    /// The series written by the last evaluation.
     written: BTreeSet<Labels>,
 }
 
@@ -54,7 +52,7 @@ struct Run<'a> {
     test: &'a Test,
 }
 
-/// Runs one test of a file over groups of rules, in their order; answers what was not as expected.
+/// Runs one test against the rule groups, and returns its failure messages.
 pub fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOptions) -> Vec<String> {
     match prepare(file, test, groups, options) {
         Ok((mut run, mut rules)) => run.all(file, &mut rules),
@@ -72,7 +70,7 @@ fn prepare<'a>(
     if let Some(twice) = file.order.iter().find(|name| !seen.insert(*name)) {
         return Err(format!("group name repeated in evaluation order: {twice}"));
     }
-    // Groups that are not named rank with the first one.
+    // Groups missing from the order have the same rank as the first listed group.
     let rank = |group: &&Group| file.order.iter().position(|name| *name == group.name).unwrap_or(0);
     let mut ordered: Vec<&Group> = groups.iter().collect();
     ordered.sort_by_key(rank);
@@ -177,7 +175,7 @@ impl Run<'_> {
             written.insert(labels);
         }
         for gone in rule.written.difference(&written) {
-            // Another rule may have written it.
+            // Another rule may already have written this series at `t`.
             let _ = self.source.append(gone, t, 0, &Point::Float(stale_nan()));
         }
         rule.written = written;
@@ -211,7 +209,7 @@ impl Run<'_> {
         Some(self.named(format!("    alertname: {name}, time: {at}, \n        exp:{want}, \n        got:{got}")))
     }
 
-    /// What is said of a test that has a name.
+    /// Prefixes a failure message with the test's name, if it has one.
     fn named(&self, what: String) -> String {
         match self.test.name.as_str() {
             "" => what,
@@ -236,7 +234,7 @@ impl Run<'_> {
     }
 }
 
-/// The samples that a query should have, by labels.
+/// The expected samples of a query, sorted by labels.
 fn expected(case: &QueryCase) -> Result<Vec<Element>, String> {
     let sample = |(labels, value, histogram): &(String, f64, String)| {
         let wrong = |why: String| format!("labels {}: {why}", Quoted(labels));
@@ -260,7 +258,7 @@ fn expected(case: &QueryCase) -> Result<Vec<Element>, String> {
 fn is_same(a: &Sample, b: &Sample, is_fuzzy: bool) -> bool {
     match (a, b) {
         (Sample::Float(a), Sample::Float(b)) => {
-            // Floats that follow each other have bits that do.
+            // Adjacent floats have adjacent bit patterns.
             let is_near = is_fuzzy && a.signum() == b.signum() && a.to_bits().abs_diff(b.to_bits()) <= 1;
             a == b || is_near && !a.is_nan()
         }

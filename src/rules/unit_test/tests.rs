@@ -1,4 +1,4 @@
-//! Verdicts of promtool, from the shared test data.
+//! Compares test verdicts with promtool's, using the shared test data.
 
 use serde_json::Value as Json;
 
@@ -6,7 +6,7 @@ use super::super::file::{self, FileOptions, Group};
 use super::*;
 use crate::testkit::shared;
 
-/// Runs a test file whose rule files `load` reads; what is printed below `FAILED`.
+/// Runs a test file, reading rule files with `load`. The error is the text printed below `FAILED`.
 fn verdict(text: &str, ignores_unknown: bool, load: impl Fn(&str) -> Option<String>) -> Result<(), String> {
     let tests = read(text, ignores_unknown)?;
     let mut groups: Vec<Group> = Vec::new();
@@ -20,7 +20,7 @@ fn verdict(text: &str, ignores_unknown: bool, load: impl Fn(&str) -> Option<Stri
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-/// Without the blanks at the beginning of lines.
+/// Trims every line.
 fn plain(text: &str) -> String {
     text.lines().map(str::trim).collect::<Vec<_>>().join("\n")
 }

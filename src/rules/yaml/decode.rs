@@ -1,6 +1,6 @@
-//! Takes fields out of nodes, and gathers what is wrong with them.
+//! Decodes typed fields from YAML nodes and collects errors.
 //!
-//! *Invariants:* reading goes on after an error, so that one look at a file shows all of them.
+//! *Invariants:* decoding continues after an error, so one pass reports all errors in a file.
 //!
 //! *Not here:* scanning the text (`document`).
 
@@ -11,23 +11,23 @@ use super::document::{Kind, Node};
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
-/// Longest text of a value that a message repeats.
+/// Longer values are truncated in error messages.
 const SHOWN: usize = 10;
 
-/// Most nodes that are read of a document, with one more for each [`TEXT_BYTES`] of texts: only aliases of aliases make that many.
+/// Maximum number of nodes decoded per document. Every [`TEXT_BYTES`] of a string count as another node. Only nested
+/// aliases reach this limit.
 const MOST_NODES: usize = 1_000_000;
 const TEXT_BYTES: usize = 100;
 
-/// Reads nodes.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Fields that nobody knows are no errors.
+    /// Ignores unknown fields instead of reporting them.
     ignores_unknown: bool,
-    /// One line each.
+    /// One line per error.
     errors: Vec<String>,
-    /// An error that ends reading.
+    /// An error that is reported instead of all others.
     fatal: Option<String>,
-    /// Nodes that were read, aliases each time.
+    /// Number of nodes decoded, counting every use of an alias.
     read: usize,
 }
 
@@ -36,24 +36,23 @@ pub struct Decoder {
 pub struct Fields<'a>(HashMap<&'a str, &'a Arc<Node>>);
 
 impl<'a> Fields<'a> {
-    /// A field that is there and says something.
+    /// Returns a field unless it is missing or null.
     pub fn get(&self, name: &str) -> Option<&'a Arc<Node>> {
         self.0.get(name).copied().filter(|node| !node.is_null())
     }
 
-    /// A field, also one that says nothing.
+    /// Returns a field even if it is null.
     pub fn any(&self, name: &str) -> Option<&'a Arc<Node>> {
         self.0.get(name).copied()
     }
 }
 
 impl Decoder {
-    /// A decoder that may pass over fields that nobody knows.
     pub fn new(ignores_unknown: bool) -> Self {
         Self { ignores_unknown, ..Self::default() }
     }
 
-    /// What was wrong.
+    /// Returns the collected errors, if any.
     pub fn finish(self) -> Result<(), String> {
         if let Some(fatal) = self.fatal {
             return Err(fatal);
@@ -64,7 +63,7 @@ impl Decoder {
         }
     }
 
-    /// Counts nodes that are about to be read; whether there are too many.
+    /// Counts nodes about to be decoded, and returns whether the limit is exceeded.
     fn is_exhausted(&mut self, nodes: usize) -> bool {
         self.read = self.read.saturating_add(nodes + 1);
         if self.read > MOST_NODES {
@@ -85,7 +84,7 @@ impl Decoder {
         self.errors.push(format!("line {line}: cannot unmarshal {tag}{value} into {wanted}"));
     }
 
-    /// The fields of a mapping of a type that has these.
+    /// Decodes a mapping with the `known` fields. `kind` is the Go type name for error messages.
     pub fn fields<'a>(&mut self, node: &'a Node, kind: &str, known: &[&str]) -> Fields<'a> {
         let Kind::Map(entries) = &node.kind else {
             if !node.is_null() {
@@ -113,7 +112,7 @@ impl Decoder {
             Kind::List(nodes) => nodes.iter().collect(),
             _ => vec![node],
         }) {
-            // What stands in the mapping itself counts.
+            // The mapping's own keys override merged keys.
             for (name, value) in self.fields(node, kind, known).0 {
                 fields.0.entry(name).or_insert(value);
             }
@@ -146,7 +145,7 @@ impl Decoder {
         }
     }
 
-    /// A text; numbers are texts, too.
+    /// Decodes any scalar, including a number, as a string.
     pub fn text(&mut self, node: Option<&Arc<Node>>) -> String {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
@@ -160,7 +159,7 @@ impl Decoder {
         }
     }
 
-    /// Texts by name.
+    /// Decodes a map of strings.
     pub fn texts(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
         let Some(node) = node else { return BTreeMap::new() };
         let Kind::Map(entries) = &node.kind else {
@@ -188,7 +187,6 @@ impl Decoder {
         texts
     }
 
-    /// A whole number.
     pub fn int(&mut self, node: Option<&Arc<Node>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
@@ -201,7 +199,6 @@ impl Decoder {
         })
     }
 
-    /// A float.
     pub fn float(&mut self, node: Option<&Arc<Node>>) -> f64 {
         let Some(node) = node else { return 0.0 };
         let number = match &node.kind {
@@ -219,7 +216,6 @@ impl Decoder {
         })
     }
 
-    /// Yes or no.
     pub fn boolean(&mut self, node: Option<&Arc<Node>>) -> bool {
         let Some(node) = node else { return false };
         match &node.kind {
@@ -231,7 +227,7 @@ impl Decoder {
         }
     }
 
-    /// A duration, milliseconds. A wrong one ends reading, as in Prometheus, which does not say where it is.
+    /// Decodes a duration in milliseconds. An invalid duration is fatal, as in Prometheus, but we add its position.
     pub fn duration(&mut self, node: Option<&Arc<Node>>) -> Option<i64> {
         let (text, place) = (self.text(Some(node?)), node?.place);
         match parse_duration_ms(&text) {

@@ -1,43 +1,38 @@
 //! A YAML document as a tree of nodes with their positions.
 //!
-//! *Invariants:* merge keys (`<<`) are resolved by whoever reads a mapping, everything else here.
+//! *Invariants:* everything is resolved here except merge keys (`<<`), which the decoder handles.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use granit_parser::{Event, Parser, ScalarStyle, Span};
 
-/// Line and column, both from 1; zeros where there is none.
+/// A line and column, both starting at 1. Both are zero if the position is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Place {
-    /// Line.
     pub line: usize,
-    /// Column, characters.
+    /// Counted in characters.
     pub column: usize,
 }
 
-/// A node.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// Where it begins.
+    /// The start of the node.
     pub place: Place,
-    /// Its content.
     pub kind: Kind,
 }
 
-/// What a node is.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    /// A text, and whether it stands without quotes: only then it may be a number or nothing.
+    /// The text, and whether it is unquoted. Only an unquoted scalar can be a number or null.
     Scalar(Box<str>, bool),
-    /// A list.
     List(Vec<Arc<Node>>),
-    /// Keys and values in their order.
+    /// Keys and values in document order.
     Map(Vec<(Arc<Node>, Arc<Node>)>),
 }
 
 impl Node {
-    /// The short name of its type.
+    /// The YAML tag of the node's type.
     pub fn tag(&self) -> &'static str {
         match &self.kind {
             Kind::List(_) => "!!seq",
@@ -53,7 +48,6 @@ impl Node {
         }
     }
 
-    /// Whether it is there and says nothing.
     pub fn is_null(&self) -> bool {
         matches!(&self.kind, Kind::Scalar(text, true) if is_null(text))
     }
@@ -68,13 +62,13 @@ fn is_float(text: &str) -> bool {
     special || (text.contains(|c: char| c.is_ascii_digit()) && text.parse::<f64>().is_ok())
 }
 
-/// A document that is not complete.
+/// A list or mapping that is still being parsed.
 enum Open {
     List(Place, usize, Vec<Arc<Node>>),
     Map(Place, usize, Vec<(Arc<Node>, Arc<Node>)>, Option<Arc<Node>>),
 }
 
-/// The first document of a text, `None` if it is empty, and whether others follow. An error says what cannot be read.
+/// Parses the first document. Returns its root, or `None` if it is empty, and whether more documents follow.
 pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
     let (mut open, mut anchors): (Vec<Open>, HashMap<usize, Arc<Node>>) = (Vec::new(), HashMap::new());
     let (mut root, mut documents) = (None, 0);
@@ -131,7 +125,7 @@ pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
             None => root = Some(node),
         }
     }
-    // A text of comments only is a document without a node, or none.
+    // Input with only comments yields either a null document or no document.
     Ok((root.filter(|node: &Arc<Node>| !node.is_null()), documents > 1))
 }
 
@@ -139,7 +133,7 @@ fn place_of(span: &Span) -> Place {
     Place { line: span.start.line(), column: span.start.col() + 1 }
 }
 
-/// Where the sign of a block scalar stands whose text begins on a line: Prometheus names that place.
+/// Finds the `|` or `>` indicator of a block scalar whose text starts on `line`. Prometheus reports that position.
 fn before_block(text: &str, line: usize, style: ScalarStyle) -> Option<Place> {
     let above = text.lines().take(line.saturating_sub(1)).enumerate();
     let (at, header) = above.filter(|(_, line)| !line.trim().is_empty()).last()?;

@@ -1,8 +1,8 @@
-//! YAML as the readers of rule files want it: with positions, and with the errors of the library that Prometheus uses.
+//! YAML parsing for rule files, with source positions and the error messages of Prometheus's YAML library.
 //!
-//! *Invariants:* aliases are shared and never copied, so no document grows by them.
+//! *Invariants:* aliases share their target instead of copying it, so they cannot inflate a document.
 //!
-//! *Not here:* which fields there are (`rules::file`, `rules::unit_test`).
+//! *Not here:* the schemas (`rules::file`, `rules::unit_test`).
 
 mod decode;
 mod document;
