@@ -1,56 +1,53 @@
-//! What can go wrong, sorted by what the caller should do next.
+//! Error kinds, classified by what the caller should do next.
 //!
-//! Every module has its own `thiserror` enum; each maps to a [`Kind`] through [`HasKind`], and only `api::reply` turns a
-//! kind into a status code.
+//! Every module has its own `thiserror` enum; each maps to a [`Kind`] through [`HasKind`], and only `api::reply` turns
+//! a kind into a status code.
 //!
-//! *Invariants:* a kind is decided where the error is made and never guessed from a message.
+//! *Invariants:* the kind is set where the error is created, and never inferred from a message.
 //!
 //! *Not here:* status codes (`api`), messages (each module's enum).
 
 use std::fmt;
 
-/// What the caller of a failed operation should do next.
+/// The class of a failure, which determines how the caller should react.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// The request is wrong and will be wrong again: fix it (HTTP 400).
+    /// The request is invalid and a retry will fail too (HTTP 400).
     Invalid,
-    /// What was asked for does not exist (404).
+    /// The requested item does not exist (404).
     NotFound,
-    /// A limit of the tenant or the node refused it: slow down or ask for a higher limit (429, 422 for queries).
+    /// A tenant or node limit was reached: slow down or raise the limit (429, or 422 for queries).
     Limited,
-    /// Not now: retry later, perhaps elsewhere (503).
+    /// A transient failure: retry later, possibly on another node (503).
     Unavailable,
-    /// Stored bytes are not what was written: an operator must look (500).
+    /// Stored data is corrupt: an operator must investigate (500).
     Corrupt,
-    /// The caller went away or asked to stop (499).
+    /// The caller disconnected or cancelled the request (499).
     Cancelled,
-    /// Our mistake (500).
+    /// A bug in Metrolith (500).
     Internal,
 }
 
-/// An error that knows its [`Kind`].
+/// An error that has a [`Kind`].
 pub trait HasKind {
-    /// What the caller should do next.
     fn kind(&self) -> Kind;
 }
 
-/// What is behind an error of a library, in one line: the last of its sources says what the others wrap.
+/// The first line of an error's innermost source. The outer errors of a library usually only wrap it.
 pub fn root_cause(e: &(dyn std::error::Error + 'static)) -> String {
     let last = std::iter::successors(Some(e), |e| e.source()).last().unwrap_or(e).to_string();
     last.lines().next().unwrap_or_default().trim_end_matches([':', ' ']).to_owned()
 }
 
-/// A kind with a message: for edges where nothing more is to be said.
+/// A kind and a message, for boundaries that need no structured error.
 #[derive(Debug, Clone)]
 pub struct Error {
-    /// What the caller should do next.
     pub kind: Kind,
-    /// What was tried, with which id, in lower case.
+    /// Names the operation that failed and the id involved. Starts in lower case.
     pub message: String,
 }
 
 impl Error {
-    /// An error of `kind` saying `message`.
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         Self { kind, message: message.into() }
     }

@@ -3,7 +3,7 @@
 //! This file is the table of contents, in the order of dependencies: a module imports only from modules above its own
 //! (`tests/layering.rs` checks it). `docs/architecture.md` walks one sample and one query through them.
 
-// Words and the outside world.
+// Basic types, configuration and the environment.
 pub mod error;
 
 pub mod model;
@@ -14,7 +14,7 @@ pub mod telemetry;
 
 pub mod env;
 
-// Wires and pure computation.
+// Wire formats, connections and pure computation.
 pub mod proto;
 
 pub mod peers;
@@ -25,14 +25,14 @@ pub mod promql;
 
 pub mod rules;
 
-// One node's state; these never see each other.
+// Node-local state. These modules never import each other.
 pub mod raft;
 
 pub mod head;
 
 pub mod block;
 
-// What the cluster shares.
+// State shared by the cluster.
 pub mod store;
 
 pub mod meta;
@@ -46,7 +46,7 @@ pub mod query;
 
 pub mod alerting;
 
-// Edges.
+// Entry points.
 pub mod api;
 
 pub mod node;

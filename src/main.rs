@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-// Memory is a promise: jemalloc gives pages back in the background and counts what is allocated.
+// Memory limits rely on jemalloc, which returns pages to the OS in the background and reports allocated bytes.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -1,10 +1,18 @@
-//! One process: builds its roles in the order of the data, stops them in reverse.
+//! One process: starts its roles in data-flow order and stops them in reverse.
 //!
-//! *Invariants:* the node is ready only when its shards have applied their logs (`successor` for one without them). Stopping takes new requests away first,
-//! hands its leads over, snapshots the groups so that the next start replays nothing, then closes the log. A failure of the
-//! log ends the process: nothing is acknowledged after it.
+//! *Terms:* the *roles* are the distributor, ingester, querier, compactor and ruler. A *replacement node* has restarted
+//! under the name of a node whose disk was lost.
 //!
-//! *Not here:* what the roles do (their modules), flags (`cli`).
+//! *Flow:*
+//! - Start: lock the data directory, listen, join or bootstrap the cluster, start the shards and roles, catch up,
+//!   report ready.
+//! - Stop: reject new requests, transfer leadership, snapshot the groups so that the next start replays nothing, close
+//!   the log.
+//!
+//! *Invariants:* the node is ready only after its shards have applied their logs (see `successor` for replacement
+//! nodes). A log failure terminates the process, and nothing is acknowledged after it.
+//!
+//! *Not here:* the roles themselves (their modules), flags (`cli`).
 
 mod announce;
 mod background;
@@ -49,28 +57,28 @@ use crate::store::cache::CachedStore;
 use crate::telemetry;
 use parts::{Metrics, Parts};
 
-/// Longest the groups may take to write their snapshots while stopping.
+/// Time allowed at shutdown for the groups to write their snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest the groups led here may take to find another leader while stopping.
+/// Time allowed at shutdown for transferring leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Longest that alerts may take to be sent while stopping.
+/// Time allowed at shutdown for sending queued alerts.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often to look whether a node that stops leads something again.
+/// How often a stopping node checks whether it has become a leader again.
 const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
 
-/// Why a node ends that would be refused again.
+/// A fatal error that restarting the node would not fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Refused(String);
 
-/// Runs a node until it is told to stop.
+/// Runs a node until it receives a stop signal or fails.
 pub async fn run(config: LiveConfig, metrics: telemetry::Root) -> anyhow::Result<()> {
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
     let mut node = tokio::select! {
         signal = &mut stop => {
-            // Nothing of it takes requests yet; what is on its disk is whole at any time.
+            // No requests are being served yet, and the data on disk is always consistent.
             tracing::info!(signal, "stopping before the node was ready");
             return Ok(());
         }
@@ -82,21 +90,21 @@ pub async fn run(config: LiveConfig, metrics: telemetry::Root) -> anyhow::Result
             tracing::info!(signal, "stopping");
             node.stop().await
         }
-        // None of these ends by itself: one that did has failed, and without it the node would decay silently.
+        // Background tasks only end on failure. Running on without one would degrade the node unnoticed.
         Some(ended) = node.background.join_next() => match ended {
-            Ok(()) => Err(anyhow!("BUG: a background task ended; what was acknowledged is on disk")),
-            Err(e) => Err(anyhow!("a background task failed: {e}; what was acknowledged is on disk")),
+            Ok(()) => Err(anyhow!("BUG: a background task ended; acknowledged writes are on disk")),
+            Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
-        reason = fatal.fatal() => Err(anyhow!("{reason}; what was acknowledged is on disk, start the node again")),
+        reason = fatal.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
         why = refused.wait() => Err(Refused(why.clone()).into()),
     }
 }
 
-/// Serves HTTP until it is told to stop.
+/// The HTTP server's task.
 type Server = tokio::task::JoinHandle<std::io::Result<()>>;
 
-/// Opens the socket of HTTP before anything else is done: an address that is taken ends the start while nothing has
-/// happened, and whoever asks hears that the node is starting.
+/// Binds the HTTP socket early, so that a port conflict fails start-up before any state changes, and clients can see
+/// that the node is starting.
 async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, Server, SocketAddr)> {
     let (address, wrong) =
         (config.http, |e: http::WebError| config::Error::Bound { key: "web_config_file".into(), what: e.to_string() });
@@ -106,11 +114,11 @@ async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, 
     let (front, bound) = (Front::default(), listener.local_addr()?);
     if !(bound.ip().is_loopback() || web.needs_login()) {
         let hint = "set web_config_file, or let only a proxy reach this address";
-        tracing::warn!(address = %bound, hint, "everybody who reaches the HTTP server may read, write and change everything");
+        tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
     let (stop, stopped) = oneshot::channel();
     let server = http::serve(listener, front.router(), web.clone(), async move {
-        // A sender that is gone means the same as one that spoke: the node stops.
+        // Dropping the sender also stops the server.
         let _ = stopped.await;
     });
     let server = async move {
@@ -122,7 +130,7 @@ async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, 
     Ok((front, stop, tokio::spawn(server), bound))
 }
 
-/// The write path, and what keeps it going.
+/// Builds the write path and starts its background tasks.
 fn start_ingest(parts: &Parts, shards: Shards, background: &mut JoinSet<()>) -> Arc<Ingest> {
     let ingest = Arc::new(parts.ingest(shards));
     background.spawn(Arc::clone(&ingest.flusher).run(parts.config.flush.check_interval));
@@ -133,7 +141,7 @@ fn start_ingest(parts: &Parts, shards: Shards, background: &mut JoinSet<()>) -> 
     ingest
 }
 
-/// Lets the roles of a node ask each other, and other nodes ask them.
+/// Connects the roles to each other and to the gRPC service.
 fn introduce(parts: &Parts, ingest: &Arc<Ingest>, queries: &Arc<Queries>, heads: HeadServer) -> anyhow::Result<()> {
     let is_new = ingest.stored.set(Arc::new(parts.stored(queries, &heads))).is_ok();
     let roles = grpc::Roles { ingest: Arc::clone(ingest), heads, queries: Arc::clone(queries) };
@@ -156,13 +164,13 @@ pub struct Node {
     ingest: Arc<Ingest>,
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
-    /// Why the cluster does not want this node, if so.
+    /// Set to the reason if the cluster rejects this node.
     refused: Arc<SetOnce<String>>,
     _lock: data_dir::Lock,
 }
 
 impl Node {
-    /// Starts everything; comes back when the node serves requests.
+    /// Starts all roles, and returns once the node serves requests.
     pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::Root) -> anyhow::Result<Self> {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
@@ -231,28 +239,28 @@ impl Node {
         })
     }
 
-    /// Where HTTP is served.
+    /// The address of the HTTP server.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Stops in reverse order; what was acknowledged is on disk whether or not this succeeds.
+    /// Stops the roles in reverse order. Acknowledged writes are on disk even if this fails.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.ready.set_stopping();
         self.host.take_leads(false);
         let _ = self.stop_http.send(());
-        // As long as something is led here it is served, too.
+        // Keep serving each group until its leadership has moved.
         let (host, peers) = (self.host.clone(), self.peers.clone());
         let hand_over =
             async move || tokio::time::timeout(HAND_OVER_TIMEOUT, members::hand_over(&host, (&peers, &|_| true))).await;
         if hand_over().await.is_err() {
-            tracing::warn!("some groups found no other leader, they elect one");
+            tracing::warn!("leadership transfer timed out, the remaining groups will hold elections");
         }
-        // Leads may come back: by a hand-over that was under way, or because another node ended.
+        // Leadership can return, through a transfer already in flight or because another node stopped.
         let no_more = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(HAND_OVER_AGAIN).await;
-                // Who finds no heir now may find one the next time.
+                // A group without a transfer target may have one on the next attempt.
                 let _ = hand_over().await;
             }
         });
@@ -262,17 +270,17 @@ impl Node {
             self.http.abort();
         }
         if tokio::time::timeout(DRAIN_TIMEOUT, self.notifier.drained()).await.is_err() {
-            tracing::warn!("some alerts are not sent: the node that evaluates their rules next does that");
+            tracing::warn!("some alerts are still queued, the next owner of their rules will send them");
         }
         self.background.shutdown().await;
         self.queries.end().await;
-        // Replicas may have come and gone meanwhile.
+        // Replicas may have been added or removed in the meantime.
         let groups = self.host.groups();
         let snapshots = join_all(groups.iter().map(Group::snapshot_now));
         match tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshots).await {
             Ok(results) => {
                 for e in results.into_iter().filter_map(Result::err) {
-                    tracing::warn!(error = %e, "no snapshot, the next start replays the log");
+                    tracing::warn!(error = %e, "snapshot failed, the next start replays the log");
                 }
             }
             Err(_) => tracing::warn!("snapshots took too long, the next start replays the log"),
@@ -280,7 +288,7 @@ impl Node {
         no_more.abort();
         self.host.shutdown().await;
         if let Err(e) = self.cache.close().await {
-            tracing::warn!(error = %e, "the cache of blocks was not kept");
+            tracing::warn!(error = %e, "cannot persist the block cache");
         }
         tracing::info!("stopped");
         Ok(())

@@ -1,11 +1,12 @@
-//! Tells the cluster where this node is and which release it runs, at every start and whenever that changes.
+//! Announces this node's address and release to the cluster, at every start and whenever meta's record differs.
 //!
-//! *Invariants:* a node that starts and does not belong to its cluster any more ends and says why: it would wait for a leader
-//! for ever. So does one that is alone in a cluster of its own, though it was told to join others: what it takes they would
-//! never see. One that is removed while it runs goes on: groups may still need its vote to change their members. So does one
-//! whose new name is taken: it has the old one.
+//! *Invariants:*
+//! - A starting node that is no longer a member exits with the reason. It would otherwise wait for a leader for ever.
+//! - A single-node cluster exits if its `join` addresses belong to another cluster, which would never see its writes.
+//! - A node that is removed while running keeps running, because groups may need its vote to change their membership.
+//! - A node whose new name is taken keeps running under its old name.
 //!
-//! *Not here:* joining (`joining`), what the cluster makes of it (`meta::state`).
+//! *Not here:* joining (`joining`), applying an announcement (`meta::state`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,46 +20,42 @@ use crate::config::LiveConfig;
 use crate::meta::{self, Answer, Command, Join, State, protocol};
 use crate::proto::v1::JoinRequest;
 
-/// How long to wait before the cluster is told again.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// The same if it refused: somebody has to change something first.
+/// Delay after a rejected announcement, which an operator has to resolve.
 const REFUSED: Duration = Duration::from_secs(60);
 
-/// How long meta may take to answer before other nodes are told: it may have no leader because this node has moved.
+/// How long to wait for meta before contacting other nodes directly. Meta may lack a leader because this node moved.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// What a node can do that its cluster does not know.
-pub const HINT: &str = "To join a cluster anew, start with an empty data directory";
+/// Advice for the operator of a node that is not a member of the cluster.
+pub const HINT: &str = "To join as a new node, start with an empty data directory";
 
-/// Tells the cluster of this node.
 pub struct Announcer {
-    /// Its name, its zone, and whom it was told to join.
+    /// Provides the node's name, zone and `join` addresses.
     pub config: LiveConfig,
-    /// Where other nodes reach it.
+    /// The advertised gRPC address.
     pub address: String,
-    /// The way to the cluster.
     pub meta: meta::Client,
-    /// Who it is.
     pub me: Identity,
-    /// Set once it is certain that the node must end: why.
+    /// Set to the reason once the node must exit.
     pub refused: Arc<SetOnce<String>>,
 }
 
 impl Announcer {
-    /// Works until dropped.
+    /// Runs until dropped.
     pub async fn run(self) {
         let why = self.refusal().await;
-        // Nobody but this task sets it.
+        // Only this task sets the cell.
         let _ = self.refused.set(why);
         std::future::pending().await
     }
 
-    /// Keeps the cluster informed until it refuses this node.
+    /// Keeps meta's record of this node current. Returns the reason if the node must exit.
     async fn refusal(&self) -> String {
         let mut views = self.meta.views.clone();
         if !views.current().has(self.me.node()) {
-            // One that was just let in hears of itself in a moment.
+            // A node that has just joined appears in its own view shortly.
             let _ = tokio::time::timeout(ANSWER, views.changed()).await;
         }
         let mut is_back = false;
@@ -79,7 +76,7 @@ impl Announcer {
                     }
                 }
                 Ok(false) => {}
-                // Groups may still count on its votes.
+                // Groups may still need this node's vote.
                 Err(why) if is_back => {
                     tracing::info!(why, "the cluster has removed this node: it can be stopped");
                     return std::future::pending().await;
@@ -98,7 +95,7 @@ impl Announcer {
         })
     }
 
-    /// Whether the cluster has taken note; an error if it refuses this node for good.
+    /// Returns whether the cluster recorded the announcement, or an error if it rejects this node permanently.
     async fn announce(&self, state: &State) -> Result<bool, String> {
         let join = Join {
             node: self.me.node(),
@@ -126,13 +123,13 @@ impl Announcer {
             }
             Ok(_) => Ok(true),
             Err(e) => {
-                tracing::debug!(error = %e, "could not tell the cluster where this node is");
+                tracing::debug!(error = %e, "cannot announce this node's address through meta");
                 self.tell(state).await
             }
         }
     }
 
-    /// Whether the cluster takes note of all but the name, which another node has.
+    /// Announces under the old name, because another node has the new one. Returns whether that was recorded.
     async fn keep_name(&self, join: Join) -> bool {
         let state = self.meta.views.current();
         let Some(known) = state.nodes.get(&join.node) else { return false };
@@ -140,13 +137,13 @@ impl Announcer {
         matches!(self.meta.propose(Command::Join(join)).await, Ok(Answer::Joined { .. }))
     }
 
-    /// The same by way of other nodes: the leader may know this node's old address only, and cannot even say that it leads.
+    /// Announces through other nodes. If the leader has only this node's old address, this node cannot discover it.
     async fn tell(&self, state: &State) -> Result<bool, String> {
         let known = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
         let known = known.map(|node| node.grpc.clone()).chain(self.others());
         match joining::tell(&self.meta.peers, known, &self.request()).await {
             Some(Err(refusal)) if refusal.cluster == self.me.cluster => Err(refusal.why),
-            // Another cluster may be at an old address of this one.
+            // A different cluster may now use one of this cluster's old addresses.
             Some(Err(refusal)) => {
                 tracing::warn!(refusal.why, "cannot announce this node's address");
                 Ok(false)
@@ -156,7 +153,7 @@ impl Announcer {
         }
     }
 
-    /// Why a node that is the only one of its cluster should be of another one: those it was told to join are.
+    /// Returns an error message if this is a single-node cluster whose `join` addresses belong to another cluster.
     async fn other_cluster(&self, state: &State) -> Option<String> {
         if state.nodes.len() > 1 || self.others().is_empty() {
             return None;
@@ -167,8 +164,8 @@ impl Announcer {
         is_other.then(|| {
             let theirs = refusal.cluster;
             format!(
-                "setting join: {join} are of cluster {theirs}, but this node is alone in cluster {mine}. To leave it so, take them \
-                 out of the setting. {HINT}"
+                "setting join: {join} belong to cluster {theirs}, but this node is alone in cluster {mine}. \
+                 To keep it separate, remove them from the setting. {HINT}"
             )
         })
     }

@@ -1,4 +1,4 @@
-//! What a node does unasked: watches its heads, ingests its own metrics, waits for a signal.
+//! Background tasks of a node: head monitoring, self-monitoring, readiness, bucket sweeps and signal handling.
 //!
 //! *Invariants:* these tasks may be dropped at any moment.
 //!
@@ -22,11 +22,11 @@ use crate::model::{Batch, Labels, NodeId, TenantId};
 use crate::store::{self, Bucket, Tables, staged};
 use crate::telemetry::{Exposition, Metrics};
 
-/// How often the heads' figures are read.
+/// How often head statistics are read.
 const OBSERVE: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Reads the heads' figures, for bounds and metrics; asks for a flush when they are pressed for memory.
+/// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
 pub async fn observe(ingest: Arc<Ingest>) {
     let mut ticks = tokio::time::interval(OBSERVE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -40,7 +40,7 @@ pub async fn observe(ingest: Arc<Ingest>) {
 
 /// Counts the active series of all tenants once a minute.
 pub async fn count_active(ingest: Arc<Ingest>) {
-    // Series of the log and of snapshots may have been idle for long.
+    // Count before the first sleep: series restored from the log or a snapshot may have been idle for a long time.
     loop {
         let idle_minutes = |tenant: &TenantId| {
             let timeout = ingest.config.limits_of(tenant).active_series_idle_timeout;
@@ -48,14 +48,14 @@ pub async fn count_active(ingest: Arc<Ingest>) {
         };
         for shard in ingest.distributor.ways.shards.all().iter() {
             shard.state.write().head.count_active(idle_minutes);
-            // Between two shards others get their turn.
+            // Let other tasks run between shards.
             tokio::task::yield_now().await;
         }
         tokio::time::sleep(MINUTE).await;
     }
 }
 
-/// Ingests the node's own metrics, so that a newcomer has something to query.
+/// Ingests the node's own metrics, so that a new user has something to query.
 pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
     let settings = &ingest.config.self_monitoring;
     let tenant = settings.owner();
@@ -66,7 +66,7 @@ pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views
         ticks.tick().await;
         batch.clear();
         let now = ingest.clock.now_ms();
-        // By its name in the cluster, which no other node has: all of them may listen on the same address, each on its machine.
+        // The node name is unique in the cluster, whereas all nodes may have the same listen address.
         let state = views.current();
         let name = state.nodes.get(&me).map_or(&ingest.config.node_name, |node| &node.name);
         let target = Labels::from_pairs([("job", "metrolith"), ("instance", name)]);
@@ -88,20 +88,20 @@ pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views
     }
 }
 
-/// How often the others are asked for a sign of life: while one gives it, and while none does.
+/// Probe intervals while some peer is reachable, and while none is.
 const COMPANY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
 
-/// Sends clients elsewhere while this node reaches none of the others.
+/// Reports the node as not ready while it cannot reach any other node.
 pub async fn watch_company(meta: meta::Client, ready: Arc<Readiness>) {
     loop {
-        // Itself is one of both.
+        // Both counts include this node.
         let alone = meta.views.current().nodes.len() > 1 && meta.answering().await.len() <= 1;
         ready.set_alone(alone);
         tokio::time::sleep(if alone { COMPANY.1 } else { COMPANY.0 }).await;
     }
 }
 
-/// Sends clients elsewhere once the cluster has removed this node: what is decided from then on it does not hear.
+/// Reports the node as not ready once it is removed from the cluster, because it no longer receives updates.
 pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readiness>) {
     loop {
         if !views.current().has(me) {
@@ -113,45 +113,40 @@ pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readin
     }
 }
 
-/// When the bucket is first searched for files that belong to nothing: some nodes never get old.
+/// Maximum delay before the first sweep for orphans. Some nodes restart before a full interval has passed.
 const FIRST_SWEEP: Duration = Duration::from_secs(600);
 
-/// When that is done if it is done every `interval`.
+/// The delay before the first sweep and between later sweeps.
 pub fn sweeps(interval: Duration) -> (Duration, Duration) {
     (interval.min(FIRST_SWEEP), interval)
 }
 
-/// Removes what dead flushes left in the bucket.
+/// Removes the files that failed flushes left in the bucket.
 pub struct Sweeper {
-    /// Where.
     pub bucket: Bucket,
-    /// Catalogs.
     pub tables: Arc<Tables>,
-    /// What is decided.
     pub meta: meta::Client,
-    /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Age from which a file without an entry is removed.
+    /// Minimum age at which an orphan is removed.
     pub age: Duration,
-    /// Until the first search, and from one to the next.
+    /// The delay before the first sweep and between later sweeps.
     pub waits: (Duration, Duration),
-    /// Figures.
     pub metrics: store::Metrics,
 }
 
 impl Sweeper {
-    /// Sweeps every table from time to time.
+    /// Sweeps every table periodically.
     pub async fn run(self) {
         let (mut wait, mut was_ours) = (self.waits.0, false);
         loop {
             tokio::time::sleep(wait).await;
             wait = self.waits.1;
-            // One node of a cluster is enough.
+            // One sweeper per cluster is enough.
             if !self.meta.group.is_leader() {
                 continue;
             }
             if let Err(reason) = self.may_remove(was_ours).await {
-                tracing::error!(bucket = self.bucket.url(), reason, "nothing is removed from the bucket");
+                tracing::error!(bucket = self.bucket.url(), reason, "skipping the sweep: ownership check failed");
                 continue;
             }
             was_ours = true;
@@ -159,7 +154,7 @@ impl Sweeper {
             let now_ms = match bucket.agreed_ms(&*self.clock).await {
                 Ok(now_ms) => now_ms,
                 Err(e) => {
-                    tracing::warn!(error = %e, "nothing is removed from the bucket: its time is unknown");
+                    tracing::warn!(error = %e, "skipping the sweep: cannot determine the bucket's time");
                     continue;
                 }
             };
@@ -187,24 +182,25 @@ impl Sweeper {
         }
     }
 
-    /// Another cluster's files look like those of dead flushes. A bucket that was away when the nodes started says only now
-    /// whose it is; one that `was_ours` and does not say so any more is another one, or not mounted.
+    /// Checks that this cluster owns the bucket, because another cluster's files would look like orphans. A bucket that
+    /// was unavailable at start-up is first checked here. If it `was_ours` and now has no owner, it was swapped or is
+    /// not mounted.
     async fn may_remove(&self, was_ours: bool) -> Result<(), String> {
-        let cluster = self.meta.views.current().cluster.ok_or("this node is of no cluster yet")?.to_string();
+        let cluster = self.meta.views.current().cluster.ok_or("this node has no cluster yet")?.to_string();
         let owner = match self.bucket.owner().await {
             Ok(None) if !was_ours && bucket::may_claim(&self.bucket) => self.bucket.claim(&cluster).await.map(Some),
             owner => owner,
         };
         match owner {
             Ok(Some(owner)) if owner == cluster => Ok(()),
-            Ok(Some(owner)) => Err(format!("it is that of cluster {owner}")),
-            Ok(None) => Err("it does not say whose it is".to_owned()),
+            Ok(Some(owner)) => Err(format!("the bucket belongs to cluster {owner}")),
+            Ok(None) => Err("the bucket has no owner marker".to_owned()),
             Err(e) => Err(e.to_string()),
         }
     }
 }
 
-/// Waits for SIGTERM or SIGINT; says which.
+/// Waits for SIGTERM or SIGINT, and returns the signal's name.
 pub async fn stop_signal() -> &'static str {
     let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {

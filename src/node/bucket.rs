@@ -1,10 +1,11 @@
-//! The bucket a node works with: that of its cluster, and no other.
+//! Opens the bucket and verifies that it belongs to this node's cluster.
 //!
-//! *Invariants:* a node writes nothing into a directory that is not known to be its cluster's: the log forgets what was
-//! flushed, and where a disk is not mounted the only copy would be below the mount. No cluster is made over the history of
-//! another one, which would go on to remove what the new one writes.
+//! *Invariants:*
+//! - A node writes only to a directory known to belong to its cluster. Flushed data is dropped from the log, so with an
+//!   unmounted disk the only copy would end up hidden under the mount point.
+//! - A cluster is never bootstrapped on another cluster's bucket, because that cluster would delete the new files.
 //!
-//! *Not here:* how a bucket says whose it is (`store::owner`).
+//! *Not here:* the owner marker (`store::owner`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use crate::meta::{self, Answer, Command, HorizonKeeper, protocol};
 use crate::store::catalog::HorizonFile;
 use crate::store::{self, Bucket, layout};
 
-/// Longest a node that starts waits for the bucket to say whose it is.
+/// Timeout for reading the bucket's owner at start-up.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Opens the bucket that was settled when the cluster was made, or the one of the settings: before there is a cluster, and where it says
-/// that it is this one's. The bucket was moved then, maybe with the data directory that it is in.
+/// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
+/// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
 pub async fn open(config: &Config, known: Option<&Identity>) -> anyhow::Result<Bucket> {
     let wrong = |e: store::Error| config::Error::Bound { key: "bucket".into(), what: e.to_string() };
     let Some(me) = known.filter(|me| !me.bucket.is_empty()) else {
@@ -36,14 +37,14 @@ pub async fn open(config: &Config, known: Option<&Identity>) -> anyhow::Result<B
             return Ok(Bucket::open(&config.bucket).map_err(wrong)?);
         }
         let (used, ignored) = (&me.bucket, &config.bucket);
-        tracing::warn!(used, ignored, "setting bucket: it is not that of this node's cluster");
+        tracing::warn!(used, ignored, "setting bucket ignored: it is not marked as this cluster's bucket");
     }
     Ok(Bucket::open(&me.bucket).map_err(wrong)?)
 }
 
-/// Whether a bucket says that it is that of a cluster.
+/// Whether the bucket's owner marker names `cluster`.
 async fn is_of(url: &str, cluster: &str) -> bool {
-    // Opening a directory would make it.
+    // Opening a missing directory would create it.
     if url.strip_prefix("file://").is_some_and(|dir| !Path::new(dir).is_dir()) {
         return false;
     }
@@ -52,8 +53,8 @@ async fn is_of(url: &str, cluster: &str) -> bool {
     matches!(owner, Ok(Ok(Some(owner))) if owner == cluster)
 }
 
-/// Settles where the bucket is that `open` found at another place than before. All nodes use one place: that which the cluster knows as
-/// long as the bucket is there, or the one that a node names first.
+/// Resolves the bucket's location after `open` found it at a new URL. All nodes use one location: the one recorded in
+/// meta while the bucket is still there, otherwise the first new one that a node proposes.
 pub async fn settle(
     config: &Config,
     bucket: Bucket,
@@ -67,19 +68,17 @@ pub async fn settle(
     let used = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
     if used != named && state.nodes.len() > 1 {
         if is_of(&used, &me.cluster).await {
-            tracing::warn!(used, ignored = named, "setting bucket: the other nodes of the cluster use another one");
+            tracing::warn!(used, ignored = named, "setting bucket ignored: the other nodes use a different bucket");
             return Ok((Bucket::open(&used)?, me));
         }
         if state.protocol_level() < protocol::MOVED_BUCKET {
-            bail!(
-                "the bucket of a cluster can be moved from {used} to {named} once all nodes are of a release that knows it"
-            );
+            bail!("cannot move the bucket from {used} to {named}: upgrade all nodes first");
         }
     }
     if used != named {
         match meta.propose(Command::MoveBucket(named.clone())).await? {
             Answer::Done => {}
-            answer => bail!("BUG: the new place of the bucket is not taken: {answer:?}"),
+            answer => bail!("BUG: meta rejected the bucket's new location: {answer:?}"),
         }
     }
     me.bucket = named;
@@ -88,67 +87,69 @@ pub async fn settle(
     Ok((bucket, me))
 }
 
-/// Checks that a cluster can be made over the bucket, or go on with it: that it can be written, and is nobody's.
+/// Checks that the bucket is writable and, if the cluster does not exist yet, that it has no owner.
 pub async fn probe(bucket: &Bucket, config: &Config, is_cluster: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     match bucket.probe(&config.node_name).await {
         Ok(put) => tracing::info!(bucket = url, conditional_put = ?put, "bucket is writable"),
-        // A bucket that is away must not stop ingestion; windows wait for it.
+        // An unavailable bucket must not stop ingestion. Windows are flushed once it is back.
         Err(e) if is_cluster => {
-            tracing::warn!(bucket = url, error = %e, "bucket cannot be written now, history waits on this disk");
+            tracing::warn!(bucket = url, error = %e, "bucket cannot be written, keeping data on local disk for now");
             return Ok(());
         }
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
-    let owner = bucket.owner().await.with_context(|| format!("ask whose bucket {url} is"))?;
+    let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
     match owner.filter(|_| !is_cluster) {
         Some(owner) => bail!(
-            "bucket {url} is that of cluster {owner}, and two clusters on one bucket destroy each other's history. If that one is \
-             gone for good, or this is a copy of its bucket, remove {} from it: the new cluster takes the history over",
+            "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
+             If that cluster is gone for good, or this is a copy of its bucket, remove {} from the bucket: \
+             the new cluster then takes over the data",
             layout::OWNER
         ),
         None => Ok(()),
     }
 }
 
-/// Whether a node that is of a cluster may find its bucket to be nobody's, as those of the first releases are: not an empty
-/// directory, which may just not be mounted, or be this machine's own of the same name.
+/// Whether a cluster member may claim a bucket without an owner, as written by early releases. An empty directory is
+/// never claimed: it may be an unmounted disk, or a local directory with the same path.
 pub fn may_claim(bucket: &Bucket) -> bool {
     let Some(dir) = bucket.directory() else { return true };
-    // Whoever made the cluster has tried to write there.
+    // The node that bootstrapped the cluster ran a write probe there.
     let probe = Path::new(layout::PROBE);
     dir.join(layout::TABLES).exists() || probe.parent().is_some_and(|parent| dir.join(parent).exists())
 }
 
-/// Makes sure that the bucket is that of `cluster`; if it is nobody's and that `may_claim` it, it becomes so.
+/// Verifies that `cluster` owns the bucket. Claims an unowned bucket if `may_claim` is set.
 pub async fn keep(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     let owner = async { if may_claim { bucket.claim(cluster).await.map(Some) } else { bucket.owner().await } };
     let owner = match tokio::time::timeout(PATIENCE, owner).await {
         Ok(Ok(owner)) => owner,
-        // It must not stop ingestion that the bucket is away.
+        // An unavailable bucket must not stop ingestion.
         Ok(Err(e)) => {
             tracing::warn!(bucket = url, error = %e, "cannot read which cluster the bucket belongs to");
             return Ok(());
         }
         Err(_) => {
-            tracing::warn!(bucket = url, "reading which cluster the bucket belongs to takes too long");
+            tracing::warn!(bucket = url, "timed out reading which cluster the bucket belongs to");
             return Ok(());
         }
     };
     match owner {
         Some(owner) if owner == cluster => Ok(()),
-        Some(owner) => bail!("bucket {url} is that of cluster {owner}, but this node is of cluster {cluster}"),
+        Some(owner) => bail!("bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"),
         None => bail!(
-            "{url} on this machine is not where cluster {cluster} keeps its history: is it not mounted? All nodes need the same \
-             directory (\"grow\" in docs/operations.md). If it is the right one, write the cluster's id into its file {}",
+            "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
+             directory (\"grow\" in docs/operations.md). If the directory is correct, write the cluster id \
+             to its file {}",
             layout::OWNER
         ),
     }
 }
 
 impl Parts {
-    /// Keeps what queries of recent samples have to know of tables, for the next start as well: the bucket may be away then.
+    /// Restores and persists table horizons, so recent samples can be queried after a restart without the bucket.
     pub fn keep_horizons(&self, background: &mut JoinSet<()>) {
         let (disk, cluster) = (Arc::new(SystemDisk), &self.me.cluster);
         let (file, saved) =
@@ -169,12 +170,12 @@ mod tests {
         let bucket = Bucket::open_dir(dir.path()).unwrap();
         let unmounted = keep(&bucket, "a", false).await.unwrap_err().to_string();
         assert!(unmounted.contains("is it not mounted?"), "{unmounted}");
-        assert_eq!(bucket.owner().await.unwrap(), None, "it is left as it was");
+        assert_eq!(bucket.owner().await.unwrap(), None, "the bucket stays unclaimed");
 
         keep(&bucket, "a", true).await.unwrap();
         keep(&bucket, "a", false).await.unwrap();
         let foreign = keep(&bucket, "b", false).await.unwrap_err().to_string();
-        assert!(foreign.contains("that of cluster a"), "{foreign}");
+        assert!(foreign.contains("belongs to cluster a"), "{foreign}");
     }
 
     #[tokio::test]
@@ -188,7 +189,7 @@ mod tests {
                 "tables" => std::fs::create_dir(dir.path().join(name).join(name)).unwrap(),
                 _ => drop(bucket.probe("n1").await.unwrap()),
             }
-            assert!(may_claim(&bucket), "it was in use before buckets said whose they are");
+            assert!(may_claim(&bucket), "the bucket predates owner markers");
         }
     }
 }

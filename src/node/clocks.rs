@@ -1,10 +1,11 @@
-//! Agrees on the time with the other nodes, and says so when the clock of this machine is wrong.
+//! Derives cluster time from the nodes' clocks, and warns if the local clock is wrong.
 //!
-//! *Invariants:* the time of the cluster is the median of the clocks of its nodes: one that is wrong moves nothing where there
-//! are three, nor two of five. Without a majority of the clocks a node keeps the time it had, and has none after its start. While
-//! some are not heard, it keeps that time as far as the median of all clocks may still show it.
+//! *Invariants:*
+//! - Cluster time is the median of the nodes' clocks, which tolerates one wrong clock in three, or two in five.
+//! - Without readings from a majority, a node keeps its previous estimate. After a restart it has none.
+//! - While some readings are missing, the previous estimate is clamped to the range that the true median can lie in.
 //!
-//! *Not here:* asking the others (`pulse`), handing over leads (`members`).
+//! *Not here:* probing other nodes (`pulse`), leadership transfer (`members`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,33 +17,29 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::{Views, protocol};
 use crate::peers::Pulses;
 
-/// How often clocks are compared: until there is a first result, and from then on.
+/// Comparison intervals before and after the first result.
 const INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// For how long it counts what a clock showed.
+/// Older clock readings are ignored.
 const FRESH: Duration = Duration::from_secs(10);
-/// For how many comparisons on end a clock is wrong before that is said: it may be set right at this moment.
+/// Consecutive comparisons that must find the clock wrong before warning, in case it is just being corrected.
 const WRONG_FOR: u32 = 3;
 
-/// Compares clocks.
+/// Keeps the cluster clock up to date.
 pub struct ClockKeeper {
-    /// Which nodes there are.
     pub views: Views,
-    /// Their clocks.
+    /// Provides the other nodes' clock readings.
     pub pulses: Pulses,
-    /// The clock that everything on this node goes by.
+    /// The clock used by everything on this node.
     pub clock: Arc<ClusterClock>,
-    /// Figures.
     pub metrics: Metrics,
 }
 
-/// Figures of the clock.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     offset: Gauge<f64, std::sync::atomic::AtomicU64>,
 }
 
 impl Metrics {
-    /// Registers the metrics of this module.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let help = "How far the clock of this machine is ahead of the median of the nodes' clocks";
@@ -52,7 +49,7 @@ impl Metrics {
 }
 
 impl ClockKeeper {
-    /// Works until dropped.
+    /// Runs until dropped.
     pub async fn run(self) {
         let mut wrong_for = 0;
         loop {
@@ -61,7 +58,7 @@ impl ClockKeeper {
             self.metrics.offset.set(off as f64 / 1000.0);
             wrong_for = if off.abs() > CLOCK_TOLERANCE_MS { wrong_for + 1 } else { 0 };
             if wrong_for == WRONG_FOR {
-                let what = "the clock of this machine is wrong: set it; until then this node leads no shard";
+                let what = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
                 tracing::warn!(ahead_seconds = off / 1000, "{what}");
             }
             tokio::time::sleep(INTERVALS[usize::from(self.clock.is_compared())]).await;
@@ -71,13 +68,13 @@ impl ClockKeeper {
     fn compare(&self) {
         let state = self.views.current();
         if state.nodes.is_empty() {
-            // A node that does not know its cluster yet is not alone.
+            // An empty member list means that meta's state has not arrived, not that this is a single-node cluster.
             return;
         }
         let now = self.clock.monotonic();
         let mut clocks = self.pulses.clocks(now, FRESH);
         clocks.push(self.clock.machine_ms() - now.as_millis() as i64);
-        // Nodes of releases before this level do not say what their clocks show.
+        // Releases below this protocol level do not report their clocks.
         let speaks = |node: &&crate::meta::Node| protocol::level_of(&node.version) >= protocol::CLOCKS;
         let nodes = state.nodes.values().filter(speaks).count();
         if let Some(possible) = median(clocks, nodes) {
@@ -86,16 +83,16 @@ impl ClockKeeper {
     }
 }
 
-/// The time that a node had, as far as it is possible.
+/// Clamps the previous estimate to the possible range.
 fn narrow(before: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
     before.unwrap_or([earliest, latest]).map(|ahead| ahead.clamp(earliest, latest))
 }
 
-/// Between which of the clocks that were heard the median of the clocks of so many nodes lies. `None` if they are no majority.
+/// Bounds the median of `nodes` clocks, given the available readings. Returns `None` without a majority.
 fn median(mut clocks: Vec<i64>, nodes: usize) -> Option<[i64; 2]> {
     clocks.sort_unstable();
     let (heard, nodes) = (clocks.len(), nodes.max(clocks.len()));
-    // Those that were not heard may all be behind the others, or all ahead.
+    // The missing clocks may all be behind the others, or all ahead.
     let missing = nodes - heard;
     let (earliest, latest) = (((nodes - 1) / 2).saturating_sub(missing), (nodes / 2).min(heard.saturating_sub(1)));
     (heard * 2 > nodes).then(|| [clocks[earliest], clocks[latest]])
@@ -117,14 +114,14 @@ mod tests {
         assert_eq!(median(vec![8 * hour, 9 * hour, 5], 5), Some([5, 9 * hour]), "the other two may be right, too");
         assert_eq!(median(vec![8 * hour, 9 * hour, 5, 4], 5), Some([5, 8 * hour]));
         assert_eq!(median(vec![7], 1), Some([7, 7]));
-        assert_eq!(median(vec![7], 0), Some([7, 7]), "nobody else says what its clock shows");
+        assert_eq!(median(vec![7], 0), Some([7, 7]), "no other node reports its clock");
     }
 
     #[test]
     fn a_node_that_loses_others_keeps_the_time_that_may_still_be_right() {
         assert_eq!(narrow(None, [5, 900]), [5, 900]);
         assert_eq!(narrow(Some([7, 7]), [5, 900]), [7, 7]);
-        assert_eq!(narrow(Some([5, 900]), [6, 6]), [6, 6], "all clocks are heard");
+        assert_eq!(narrow(Some([5, 900]), [6, 6]), [6, 6], "all clocks are reported");
         assert_eq!(narrow(Some([7, 7]), [8, 900]), [8, 8]);
     }
 

@@ -1,9 +1,9 @@
-//! The data directory: made if needed, used by one process at a time.
+//! Creates the data directory and locks it for one process.
 //!
 //! *Invariants:* while a [`Lock`] lives, no other process holds one for the same directory; the kernel frees it however
 //! the process ends.
 //!
-//! *Not here:* what is inside (`raft`, `store::cache`).
+//! *Not here:* the directory's contents (`raft`, `store::cache`).
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ use anyhow::{Context, bail};
 
 use crate::env::{Disk, SystemDisk};
 
-/// A claimed data directory.
+/// An exclusive lock on a data directory.
 pub struct Lock(#[allow(dead_code, reason = "held for its lock")] File);
 
 impl Lock {
-    /// Makes the directory if needed and claims it.
+    /// Creates the directory if needed and locks it.
     pub fn take(dir: &Path) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(dir).with_context(|| format!("make data directory {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
         let path = dir.join("lock");
         let file = File::create(&path).with_context(|| format!("open {}", path.display()))?;
@@ -32,14 +32,14 @@ impl Lock {
     }
 }
 
-/// Makes the directory's own name, and those in it, outlive the power like what is acknowledged later. An earlier process may have
-/// ended before it did so.
+/// Syncs the directory and its parent, so their entries are as durable as the writes acknowledged later. An earlier
+/// process may have exited before syncing them.
 fn sync(dir: &Path) {
     let parent = dir.canonicalize().ok().and_then(|dir| dir.parent().map(Path::to_owned));
     for dir in parent.iter().map(PathBuf::as_path).chain([dir]) {
-        // Others' directories need not be readable.
+        // Only a warning: the parent may belong to another user and be unreadable.
         if let Err(e) = SystemDisk.sync_dir(dir) {
-            tracing::warn!(dir = %dir.display(), error = %e, "cannot sync a directory: new names in it may be lost with the power");
+            tracing::warn!(dir = %dir.display(), error = %e, "cannot sync directory: power loss may drop new files");
         }
     }
 }

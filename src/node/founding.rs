@@ -1,10 +1,10 @@
-//! Nodes that are started with the same list of each other: the first one named makes the cluster, once.
+//! Bootstraps a cluster from nodes that share one `join` list. The first node in the list creates it, exactly once.
 //!
-//! *Invariants:* a node makes a cluster in this way only after every other node of its list has asked to be let in, with the
-//! same list and so of no cluster itself. A node that is of a cluster never asks: a first node that lost its disk hears
-//! nobody, and joins like any other. Silence is waited for.
+//! *Invariants:* the first node bootstraps only after every other listed node has sent a join request with the same
+//! list, which proves that it has no cluster. Members never send one, so a first node that lost its disk joins like any
+//! other node. Unreachable nodes are waited for.
 //!
-//! *Not here:* asking (`node::joining`), one node that is told nothing of others (`node::membership`).
+//! *Not here:* sending join requests (`node::joining`), a node without a `join` list (`node::membership`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,35 +19,34 @@ use crate::api::grpc::Waiting;
 use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 
-/// The nodes named by the setting `join`, as one of them sees it.
+/// The addresses in the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contacts {
-    /// All, in the order given.
+    /// All addresses, in configured order.
     pub all: Vec<String>,
-    /// Those that are not this node.
+    /// All addresses except this node's.
     pub others: Vec<String>,
 }
 
 impl Contacts {
-    /// Reads the setting; `me` is where this node says it is.
+    /// Parses the setting. `me` is this node's advertised address.
     pub fn of(join: &str, me: &str) -> Self {
         let all: Vec<String> = join.split(',').map(str::trim).filter(|a| !a.is_empty()).map(str::to_owned).collect();
         let others = all.iter().filter(|address| *address != me).cloned().collect();
         Self { all, others }
     }
 
-    /// Whether nobody is named.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
-    /// Whether this node is the first one named: then it is the one that makes the cluster, if there is none.
+    /// Whether this node is first in the list, and so bootstraps the cluster if none exists.
     pub fn is_first(&self) -> bool {
         self.all.first().is_some_and(|first| !self.others.contains(first))
     }
 }
 
-/// Who else waits for a cluster.
+/// Tracks the listed nodes that have not sent a join request yet.
 #[derive(Debug)]
 struct Gathering {
     list: Vec<String>,
@@ -61,37 +60,37 @@ impl Gathering {
         Self { list: contacts.all.clone(), missing: Mutex::new(missing), complete: Notify::new() }
     }
 
-    /// A node asks to be let in: it is of no cluster. Why it must ask again.
+    /// Records a join request, and returns the reason why the sender must retry.
     fn heard(&self, request: &JoinRequest) -> String {
         let (node, here) = (&request.grpc_address, self.list.join(","));
         if request.node != 0 {
-            // It says where it is now.
-            return "this node is of no cluster yet".to_owned();
+            // The sender is already a member and is only announcing its address.
+            return "this node has no cluster yet".to_owned();
         }
         if request.join != self.list {
             let there = request.join.join(",");
-            let text = format!("this node waits to join {here} itself, {node} was told {there}: their lists differ");
-            tracing::warn!(node, there, here, "another node has another setting join: no cluster is created with it");
+            let text = format!("join lists differ: this node has {here}, {node} has {there}");
+            tracing::warn!(node, there, here, "setting join differs on another node: cannot create a cluster with it");
             return text;
         }
         let mut missing = self.missing.lock();
         if missing.remove(node) {
             let missing = missing.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
             match missing.is_empty() {
-                true => tracing::info!(node, "all nodes are there, creating the cluster"),
+                true => tracing::info!(node, "all nodes are up, creating the cluster"),
                 false => tracing::info!(node, "waiting for {missing} before creating the cluster"),
             }
         }
         if missing.is_empty() {
             self.complete.notify_one();
-            return "the cluster is being made".to_owned();
+            return "the cluster is being created".to_owned();
         }
         let missing = missing.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        format!("no cluster yet: waiting for {missing} to start as well, or to say which cluster there is")
+        format!("no cluster yet: waiting for {missing} to start or to report an existing cluster")
     }
 }
 
-/// Joins the cluster that the others are of; `None` once it is certain that they are of none.
+/// Joins the other nodes' cluster. Returns `None` once it is certain that they have none.
 pub async fn join_or_found(
     peers: &Peers,
     door: &Door,
@@ -99,17 +98,17 @@ pub async fn join_or_found(
     request: &JoinRequest,
 ) -> anyhow::Result<Option<Joined>> {
     if contacts.others.is_empty() {
-        bail!("setting join names only this node: leave it out to make a cluster of one");
+        bail!("setting join names only this node: omit it to create a single-node cluster");
     }
     if request.bucket.is_empty() {
-        bail!("setting bucket: the first node named by join says which bucket all of them use");
+        bail!("setting bucket: required on the first node in join, which sets the bucket for the cluster");
     }
     let gathering = Arc::new(Gathering::new(contacts));
     let hearing = Arc::clone(&gathering);
     let waiting = Waiting::new(move |request: &JoinRequest| hearing.heard(request));
-    let door = door.again().context("share the socket of gRPC")?;
+    let door = door.again().context("share the gRPC socket")?;
     let server = door.serve(peers::server().add_service(waiting.server()), true);
-    tracing::info!(others = ?contacts.others, "joining their cluster, or making one once all of them wait for it");
+    tracing::info!(others = ?contacts.others, "joining the other nodes' cluster, or creating one if they have none");
     tokio::select! {
         biased;
         joined = joining::join(peers, &contacts.others, request) => joined.map(Some),
@@ -149,7 +148,7 @@ mod tests {
         assert!(said.contains("n2:9095") && !said.contains("n1:9095"), "{said}");
         gathering.heard(&asks("n1:9095", LIST));
         gathering.heard(&asks("n9:9095", LIST));
-        assert!(!complete(&gathering), "one that asks twice, or is not named, is nobody else");
+        assert!(!complete(&gathering), "duplicate and unlisted senders do not count");
         gathering.heard(&asks("n2:9095", LIST));
         assert!(complete(&gathering));
     }

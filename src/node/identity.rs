@@ -1,9 +1,9 @@
-//! Who this node is, on its disk: without it a node that starts again could not find its cluster.
+//! The node's persistent identity, which lets it find its cluster after a restart.
 //!
-//! *Invariants:* written once, before anything else of the cluster is, and whole or not at all. It goes with the data
-//! directory: a node that lost its directory is another node.
+//! *Invariants:* the file is written atomically, and a joining node writes it before any other cluster state. The
+//! identity belongs to the data directory: a node that loses the directory is a new node.
 //!
-//! *Not here:* what the cluster knows of the node (`meta`).
+//! *Not here:* the cluster's record of the node (`meta`).
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -18,37 +18,34 @@ use crate::raft::ReplicaId;
 /// Name of the file in the data directory.
 const FILE: &str = "node.json";
 
-/// Who a node is.
+/// The contents of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The cluster's id.
     pub cluster: String,
-    /// The node's id in it.
+    /// The node's id, or 0 while its join request is pending.
     pub node: u64,
-    /// Its replica of the meta group, in hexadecimal.
+    /// The id of the node's meta replica, in hexadecimal.
     meta_replica: String,
-    /// The cluster's bucket.
+    /// The URL of the cluster's bucket.
     pub bucket: String,
 }
 
 impl Identity {
-    /// A node of a cluster.
     pub fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
         Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket }
     }
 
-    /// The node's id.
     pub fn node(&self) -> NodeId {
         NodeId(self.node)
     }
 
-    /// Its replica of the meta group.
     pub fn meta_replica(&self) -> anyhow::Result<ReplicaId> {
         let id = u64::from_str_radix(&self.meta_replica, 16);
-        id.map(ReplicaId).with_context(|| format!("{FILE}: replica {:?} is no number", self.meta_replica))
+        id.map(ReplicaId).with_context(|| format!("{FILE}: replica {:?} is not a number", self.meta_replica))
     }
 
-    /// Who the node of a data directory is; `None` if it is of no cluster yet.
+    /// Reads the identity from a data directory. Returns `None` if the node has no cluster yet.
     pub fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join(FILE);
         let text = match fs::read(&path) {
@@ -59,22 +56,22 @@ impl Identity {
         serde_json::from_slice(&text).map(Some).with_context(|| format!("read {}", path.display()))
     }
 
-    /// Whether the cluster has answered: until then it is only what this node asks with.
+    /// Whether the cluster has assigned an id. Until then the identity only records a pending join request.
     pub fn is_member(&self) -> bool {
         self.node != 0
     }
 
-    /// Takes it out of a data directory; durable when it returns.
+    /// Durably removes the identity from a data directory.
     pub fn forget(dir: &Path) -> anyhow::Result<()> {
         let path = dir.join(FILE);
         let gone = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
         gone.with_context(|| format!("remove {}", path.display()))
     }
 
-    /// Keeps it in a data directory; durable when it returns.
+    /// Durably writes the identity to a data directory.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let (path, temp): (PathBuf, PathBuf) = (dir.join(FILE), dir.join("node.json.tmp"));
-        let text = serde_json::to_vec_pretty(self).context("BUG: an identity that is no JSON")?;
+        let text = serde_json::to_vec_pretty(self).context("BUG: cannot serialise the node identity")?;
         let kept = || {
             let mut file = File::create(&temp)?;
             file.write_all(&text)?;

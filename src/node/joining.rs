@@ -1,8 +1,9 @@
-//! Asks a cluster to be let in, or tells it where this node is now.
+//! Sends join requests, either to join a cluster or to announce this node's current address.
 //!
-//! *Invariants:* asking may be repeated: a node that has an id keeps it. A refusal is final; silence is waited for.
+//! *Invariants:* requests are idempotent: a node that has an id keeps it. A rejection is final; unreachable nodes are
+//! retried.
 //!
-//! *Not here:* letting others in (`api::grpc::join`), what meta makes of it (`meta::state`).
+//! *Not here:* serving join requests (`api::grpc::join`), applying them (`meta::state`).
 
 use std::time::Duration;
 
@@ -19,21 +20,20 @@ use crate::proto::v1::failure::Kind;
 use crate::proto::v1::{JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
-/// Waits between rounds over the given addresses: the first, doubled up to the last.
+/// Initial and maximum delay between rounds over the addresses. The delay doubles each round.
 const WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
-/// How long one answer may take: the cluster may be looking for a leader.
+/// Timeout of one request. The cluster may be electing a leader.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// What a cluster said to a node that joined.
+/// The result of a successful join.
 pub struct Joined {
-    /// Who the node is from now on.
     pub identity: Identity,
-    /// Where the others are.
+    /// The gRPC addresses of the cluster's nodes.
     pub nodes: Vec<(NodeId, String)>,
 }
 
-/// Asks one address after another, until one answers.
+/// Tries the addresses in turn until one accepts or rejects the request.
 pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<Joined> {
     let mut wait = WAITS.0;
     loop {
@@ -49,8 +49,8 @@ pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) ->
     }
 }
 
-/// Tells a cluster where a node of it is now, at all these addresses: `Some(Err)` if it refuses, or only others answer; `None` if
-/// nobody answers.
+/// Announces a member's address to all `addresses` concurrently. Returns `Some(Err)` if its cluster rejects it or only
+/// other clusters respond, and `None` if there is no definite response.
 pub async fn tell(
     peers: &Peers,
     addresses: impl Iterator<Item = String>,
@@ -71,30 +71,29 @@ pub async fn tell(
     by_another
 }
 
-/// A final answer.
+/// A permanent rejection.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// The cluster of whoever answered; empty if it is of an earlier release.
+    /// The responder's cluster id. Earlier releases leave it empty.
     pub cluster: String,
-    /// What it said.
     pub why: String,
 }
 
-/// What a node answers to one that wants to join, or says where it is.
+/// The outcome of one join request.
 enum Said {
     Yes(JoinReply),
     No(Refusal),
-    /// Worth another try.
+    /// A transient failure, with its reason.
     NotYet(String),
 }
 
-/// Asks one address; an error if nobody there could ever answer.
+/// Sends one request. An error means that no request to this address can ever succeed.
 async fn ask(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Result<Said> {
     let mut client = peers.at(address).map_err(|e| anyhow!("setting join: {e}"))?;
     let answer = match tokio::time::timeout(ANSWER, client.join(request.clone())).await {
-        Err(_) => return Ok(Said::NotYet("no answer in time".to_owned())),
+        Err(_) => return Ok(Said::NotYet("request timed out".to_owned())),
         Ok(Err(status)) if status.code() == Code::Unimplemented => bail!("join {address}: {}", status.message()),
-        // gRPC reports an answer of HTTP/1.1 with these words.
+        // gRPC reports an HTTP/1.1 response with this message.
         Ok(Err(status)) if status.message().contains("invalid compression flag") => {
             return Ok(Said::NotYet("it speaks HTTP, not gRPC: name the other node's `grpc` address".to_owned()));
         }
@@ -112,7 +111,7 @@ async fn ask(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Res
 
 fn joined(reply: JoinReply) -> anyhow::Result<Joined> {
     if reply.node == 0 || reply.cluster.is_empty() || reply.meta_replica == 0 {
-        bail!("the cluster's answer lacks the node's id: is it of another release?");
+        bail!("the join response has no node id: does the cluster run a different release?");
     }
     let (node, replica) = (NodeId(reply.node), ReplicaId(reply.meta_replica));
     let nodes = reply.nodes.into_iter().map(|at| (NodeId(at.node), at.grpc)).collect();

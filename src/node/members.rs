@@ -1,9 +1,10 @@
-//! Brings the groups that are led here to the members the cluster wants, and lets meta want what is best.
+//! Reconciles the membership of groups led by this node, and proposes better placements to meta.
 //!
-//! *Invariants:* one step of a group at a time, each decided from what the group is then: whoever leads next goes on where
-//! this one stopped.
+//! *Invariants:* a group takes one step at a time, each computed from its current membership, so a new leader continues
+//! where the previous one stopped.
 //!
-//! *Not here:* the decisions (`meta::membership`, `meta::placement`), replicas of this node (`node::replicas`).
+//! *Not here:* choosing steps and placements (`meta::membership`, `meta::placement`), local replicas
+//! (`node::replicas`).
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -21,41 +22,37 @@ use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
-/// How often groups are looked at.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// How long groups may take to follow a placement before the next one is made.
+/// How long groups get to converge on a placement before the next one is planned.
 const FOLLOW: Duration = Duration::from_secs(30);
 
-/// Groups whose members change at the same time: each may send a snapshot.
+/// Maximum number of groups changing membership at once. Each may send a snapshot.
 const AT_ONCE: usize = 4;
 
-/// How long a lead that was handed over is kept when it comes back.
+/// Minimum time between two leadership transfers of the same group.
 const KEEP_LEAD: Duration = Duration::from_secs(5);
 
-/// How often to look whether the lead was taken over.
+/// How often to check whether a leadership transfer has completed.
 const HAND_OVER: Duration = Duration::from_millis(10);
 
-/// How long a node may take to show that it is there before it is given the lead.
+/// Timeout of the probe that checks a node before leadership is transferred to it.
 const ANSWER: Duration = Duration::from_millis(200);
 
-/// How long one step may take before the next look.
+/// Timeout of one reconciliation step.
 const STEP: Duration = Duration::from_secs(10);
 
-/// Keeps the members of groups as they are wanted.
+/// Moves the membership of groups towards their placement.
 pub struct Reconciler {
-    /// This node's groups.
     pub host: Host,
-    /// What is wanted.
     pub meta: meta::Client,
-    /// For how long groups have been following.
     pub clock: Arc<dyn Clock>,
-    /// How long a node is silent before its replicas are given to others.
+    /// How long a node must be unreachable before its replicas are moved to other nodes.
     pub replace_after: Duration,
 }
 
 impl Reconciler {
-    /// Works until dropped, which is safe at any moment.
+    /// Runs until dropped, which is safe at any point.
     pub async fn run(self) {
         let (mut placed, mut heard, handed) = (Duration::ZERO, Heard::default(), HandedOver::default());
         let mut begins = BTreeMap::new();
@@ -64,7 +61,7 @@ impl Reconciler {
             let state = self.meta.views.current();
             let now = self.clock.monotonic();
             heard.look(self.meta.group.is_leader().then(|| self.meta.group.silent_for()), now);
-            // A node that is gone never follows: after a while that is not waited for.
+            // Groups with a dead node never converge, so the wait is limited.
             let waited = now.saturating_sub(placed) > FOLLOW;
             if self.meta.group.is_leader()
                 && (waited || self.has_settled(&state))
@@ -83,10 +80,10 @@ impl Reconciler {
             if self.host.is_stalled() || clock_is_wrong {
                 let others: Others<'_> = (&self.meta.peers, &may_lead);
                 if tokio::time::timeout(STEP, hand_over(&self.host, others)).await.is_err() {
-                    tracing::debug!(clock_is_wrong, "this node should lead nothing, and not every lead was taken over");
+                    tracing::debug!(clock_is_wrong, "this node is unfit to lead, but leadership transfer timed out");
                 }
                 if self.host.is_stalled() {
-                    // Proposals are refused here until the disk has room; elsewhere they are not.
+                    // This node rejects proposals until it has disk space again; other nodes still accept them.
                     continue;
                 }
                 led.retain(|(group, _)| group.is_leader());
@@ -97,9 +94,9 @@ impl Reconciler {
         }
     }
 
-    /// Tells meta of groups that have a leader whom all first replicas follow: they may move from then on. One that does not
-    /// come for as long as a node may be silent is not waited for: the majority has the group by then, and whoever begins
-    /// later asks its leader. `since` has the groups that wait and how long they have been led here.
+    /// Reports to meta the new groups whose initial members have all caught up, which allows them to be moved. After
+    /// `replace_after` a majority is enough: it holds the group by then, and a late member joins through the leader.
+    /// `since` records when this node started leading each unreported group.
     async fn note_begun(
         &self,
         state: &State,
@@ -123,12 +120,12 @@ impl Reconciler {
         }
         match tokio::time::timeout(STEP, self.meta.propose(Command::Begun(begun))).await {
             Ok(Ok(_)) => {}
-            Ok(Err(e)) => tracing::debug!(error = %e, "meta does not know yet that groups have begun"),
-            Err(_) => tracing::debug!("meta does not know yet that groups have begun: no answer"),
+            Ok(Err(e)) => tracing::debug!(error = %e, "cannot report bootstrapped groups to meta"),
+            Err(_) => tracing::debug!("cannot report bootstrapped groups to meta: timed out"),
         }
     }
 
-    /// Whether the groups of this node have the members they should have: more is not asked of them before.
+    /// Whether all local groups have their target membership. Further placement changes wait for this.
     fn has_settled(&self, state: &State) -> bool {
         state.groups.iter().all(|(id, wanted)| {
             let Some(group) = self.host.group(*id) else { return true };
@@ -137,12 +134,12 @@ impl Reconciler {
         })
     }
 
-    /// Proposes better placements; whether there were any.
+    /// Proposes better placements, and returns whether there were any.
     async fn place(&self, state: &State, silent_for: impl Fn(ReplicaId) -> Option<Duration>) -> bool {
         let me = self.meta.group.replica();
         let live = |node: NodeId| {
             let other = state.nodes.get(&node).filter(|node| node.meta_replica != Some(me));
-            // One that has lost its disk never comes back: nothing is to be waited for.
+            // A node that lost its disk never returns, so it is replaced without waiting.
             let is_silent = |node: &meta::Node| {
                 node.is_lost()
                     || node.meta_replica.and_then(&silent_for).is_some_and(|silent| silent >= self.replace_after)
@@ -155,8 +152,8 @@ impl Reconciler {
             && let Some(placement) = placement::place_alerting(state, &live, &mut fresh)
         {
             match self.meta.propose(Command::FoundAlerting(placement)).await {
-                Ok(_) => tracing::info!("created the group of rules and alerts"),
-                Err(e) => tracing::debug!(error = %e, "rules and alerts have no group yet"),
+                Ok(_) => tracing::info!("created the alerting group"),
+                Err(e) => tracing::debug!(error = %e, "cannot create the alerting group yet"),
             }
             return true;
         }
@@ -174,13 +171,13 @@ impl Reconciler {
     }
 }
 
-/// When this node, leading meta, last heard of each replica of it.
+/// The time of the last response from each meta replica, tracked while this node leads meta.
 #[derive(Default)]
 struct Heard(BTreeMap<ReplicaId, Duration>);
 
 impl Heard {
-    /// Takes over for how long each replica is silent now; `None` where nobody asks it, because another node leads. A
-    /// replica that never answered is silent from the first look on, not from never.
+    /// Updates the times from how long each replica has been unresponsive, or clears them on `None` (another node
+    /// leads). A replica that has never responded is timed from the first update that includes it.
     fn look(&mut self, silent: Option<BTreeMap<ReplicaId, Option<Duration>>>, now: Duration) {
         let Some(silent) = silent else { return self.0.clear() };
         self.0.retain(|replica, _| silent.contains_key(replica));
@@ -191,19 +188,19 @@ impl Heard {
         }
     }
 
-    /// For how long a replica is silent; `None` if it is not in the group yet.
+    /// Time since the replica last responded, or `None` if it is not in the group yet.
     fn silent_for(&self, replica: ReplicaId, now: Duration) -> Option<Duration> {
         Some(now.saturating_sub(*self.0.get(&replica)?))
     }
 }
 
-/// When the lead of each group was last handed over here. One that comes back at once is kept for a while: a machine too
-/// slow for its elections would do nothing else.
+/// When this node last transferred the leadership of each group. Leadership that returns at once is kept for a while;
+/// otherwise a machine too slow for its elections would do nothing but transfer.
 #[derive(Default)]
 struct HandedOver(Mutex<BTreeMap<GroupId, Duration>>);
 
 impl HandedOver {
-    /// Notes a hand-over; whether one is due.
+    /// Returns whether a transfer is allowed now, and records it if so.
     fn due(&self, group: GroupId, now: Duration) -> bool {
         let mut handed = self.0.lock();
         let due = handed.get(&group).is_none_or(|at| now.saturating_sub(*at) >= KEEP_LEAD);
@@ -214,13 +211,13 @@ impl HandedOver {
     }
 }
 
-/// The other nodes, and whether the clock of one lets it lead.
+/// The peers, and a predicate for whether a node's clock is accurate enough to lead.
 pub type Others<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + Sync));
 
-/// Takes the next step of a group that is led here, within its time.
+/// Runs the next membership step of a group led by this node, with a timeout.
 async fn take_step(group: Group, wanted: Placement, others: Others<'_>, handed: &HandedOver, now: Duration) {
     if let Ok(Err(e)) = tokio::time::timeout(STEP, step(&group, &wanted, others, handed, now)).await {
-        tracing::debug!(group = group.id().0, error = %e, "members are not changed yet");
+        tracing::debug!(group = group.id().0, error = %e, "membership change failed, retrying");
     }
 }
 
@@ -244,18 +241,19 @@ async fn step(
         }
         Step::RemoveLearners(learners) => group.remove_learners(&learners).await,
         Step::TransferLeader(replica) => {
-            // A node that has just gone takes over nothing, and nobody would lead until the others notice.
+            // A transfer to a node that has just died would leave the group leaderless until the next election.
             let Some(node) = members.voters.get(&replica) else { return Ok(()) };
             if !peers.answers(*node, ANSWER).await || !handed.due(group.id(), now) {
                 return Ok(());
             }
-            tracing::info!(group = group.id().0, %replica, "handing over the lead");
+            tracing::info!(group = group.id().0, %replica, "transferring leadership");
             group.transfer_leader(replica).await
         }
     }
 }
 
-/// Lets others lead what is led here, and waits until they do; groups that nobody else can lead stay where they are.
+/// Transfers the leadership of all groups led by this node and waits for completion. Skips groups with no eligible
+/// target.
 pub async fn hand_over(host: &Host, others: Others<'_>) {
     let groups = host.groups();
     join_all(groups.iter().filter(|group| group.is_leader()).map(|group| hand_over_group(group, others))).await;
@@ -269,7 +267,7 @@ async fn hand_over_group(group: &Group, (peers, may_lead): Others<'_>) {
     let ready = stream::iter(others).filter(|(_, node)| peers.answers(*node, ANSWER));
     let Some((heir, _)) = pin!(ready).next().await else { return };
     if let Err(e) = group.transfer_leader(heir).await {
-        tracing::debug!(group = group.id().0, error = %e, "the lead is not handed over");
+        tracing::debug!(group = group.id().0, error = %e, "leadership transfer failed");
         return;
     }
     while group.is_leader() {
@@ -296,7 +294,7 @@ mod tests {
         assert_eq!([A, B].map(|r| heard.silent_for(r, secs(100))), [Some(secs(0)); 2]);
         heard.look(silent(Some(2)), secs(110));
         assert_eq!([A, B].map(|r| heard.silent_for(r, secs(110))), [Some(secs(2)), Some(secs(10))]);
-        // The lead was lost and won again between two looks: what was heard before still counts.
+        // Leadership was lost and regained between two updates: earlier responses still count.
         heard.look(silent(None), secs(111));
         assert_eq!([A, B].map(|r| heard.silent_for(r, secs(111))), [Some(secs(3)), Some(secs(11))]);
     }

@@ -1,7 +1,15 @@
-//! How a node becomes part of a cluster when it starts: makes one, joins one, or comes back.
+//! Cluster membership at start-up: a node bootstraps a cluster, joins one, or resumes as a member.
 //!
-//! *Invariants:* the node's id is on its disk before any replica of it exists. A node that comes back needs nobody to begin:
-//! what it knows is in its log.
+//! *Terms:* the *identity* is the node's cluster, id and meta replica, stored in the data directory.
+//!
+//! *Flow:*
+//! 1. `identify` reads the identity, or joins a cluster to obtain one.
+//! 2. `start_meta` starts the local meta replica.
+//! 3. A node without an identity runs `bootstrap_cluster` and `persist_identity`.
+//! 4. `wait_until_member` waits for the node to appear in meta's state.
+//!
+//! *Invariants:* a joining node's id is on disk before any of its replicas exists. A restarting member needs no other
+//! node to start, because its state is in its log.
 //!
 //! *Not here:* replicas of shards (`node::replicas`).
 
@@ -29,32 +37,33 @@ use crate::proto::v1::JoinRequest;
 use crate::raft::{Bootstrap, Group, Host, ReplicaId};
 use crate::store::{self, Bucket, Tables};
 
-/// The node that makes a cluster.
+/// The id of the node that bootstraps a cluster.
 const FIRST: NodeId = NodeId(1);
 /// Directory of the log and the snapshots, in the data directory.
 pub const LOG: &str = "raft";
-/// How often a node that joins says that it is still waiting.
+/// How often a joining node logs that it is still waiting.
 const STILL_WAITING: Duration = Duration::from_secs(5);
 
-/// Where the other nodes reach this one, and its socket.
+/// The bound gRPC socket and its advertised address.
 pub struct Door {
-    /// The socket, bound.
     listener: TcpListener,
-    /// What they must show to come in.
+    /// Authenticates connecting nodes.
     tls: Option<Tls>,
-    /// What others are told.
+    /// The address advertised to other nodes.
     pub address: String,
 }
 
 impl Door {
-    /// Binds the socket of gRPC.
+    /// Binds the gRPC socket.
     pub async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(config.grpc).await;
         let listener = listener.with_context(|| format!("listen on {} (setting grpc)", config.grpc))?;
         let bound = listener.local_addr()?;
         let address = match config.grpc_advertise.as_str() {
             "" if bound.ip().is_unspecified() && !config.join.is_empty() => {
-                return Err(anyhow!("setting grpc_advertise: other nodes cannot reach {bound}, say where they can"));
+                return Err(anyhow!(
+                    "setting grpc_advertise: other nodes cannot reach {bound}, set a routable address"
+                ));
             }
             "" => bound.to_string(),
             told => told.to_owned(),
@@ -62,16 +71,16 @@ impl Door {
         Ok(Self { listener, tls, address })
     }
 
-    /// The same door once more, for a server that ends before this one is used.
+    /// Duplicates the socket for a temporary server that stops before the main one starts.
     pub fn again(&self) -> std::io::Result<Self> {
         let listener = TcpListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
         Ok(Self { listener, tls: self.tls.clone(), address: self.address.clone() })
     }
 
-    /// Answers those who come. Their connections stay when this ends, unless it is only `for_now`.
+    /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
     pub async fn serve(self, server: Router, for_now: bool) -> Result<(), tonic::transport::Error> {
         let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
-        // A server that is told to stop, even if only by being dropped, closes its connections as well.
+        // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
         let told = std::future::pending::<()>;
         match (self.tls, for_now) {
             (None, false) => server.serve_with_incoming(incoming).await,
@@ -82,7 +91,8 @@ impl Door {
     }
 }
 
-/// Who this node is; asks the cluster it is told to join, if it is of none yet.
+/// Returns this node's identity, joining the configured cluster first if necessary. `None` means that this node must
+/// bootstrap a cluster.
 pub async fn identify(config: &Config, peers: &Peers, door: &Door) -> anyhow::Result<Option<Identity>> {
     let known = Identity::read(&config.data_dir)?;
     let contacts = Contacts::of(&config.join, &door.address);
@@ -90,10 +100,10 @@ pub async fn identify(config: &Config, peers: &Peers, door: &Door) -> anyhow::Re
         Some(known) if known.is_member() => return Ok(Some(known)),
         Some(asking) => asking,
         None if contacts.is_empty() => return Ok(None),
-        // A node that joins is told its id before it has a log: this one had begun to make its cluster.
+        // A joining node gets its id before it has a log, so this node was interrupted while bootstrapping.
         None if contacts.is_first() && config.data_dir.join(LOG).exists() => return Ok(None),
         None => {
-            // Kept before it is said: should the answer be lost, the cluster recognises who asks again.
+            // Persist the replica id before sending it, so the cluster recognises a retry after a lost response.
             let replica = ReplicaId(SystemRng.next_u64().max(1));
             let asking = Identity::new(String::new(), NodeId(0), replica, config.bucket.clone());
             asking.write(&config.data_dir)?;
@@ -101,7 +111,7 @@ pub async fn identify(config: &Config, peers: &Peers, door: &Door) -> anyhow::Re
         }
     };
     if contacts.is_empty() {
-        return Err(anyhow!("this node has begun to join a cluster: say which (setting join)"));
+        return Err(anyhow!("setting join: required, because this node has already started to join a cluster"));
     }
     let mut request = request(config, &door.address);
     request.meta_replica = asking.meta_replica()?.0;
@@ -122,7 +132,7 @@ pub async fn identify(config: &Config, peers: &Peers, door: &Door) -> anyhow::Re
     Ok(Some(joined.identity))
 }
 
-/// What a node says of itself.
+/// Builds the join request that describes this node.
 pub fn request(config: &Config, address: &str) -> JoinRequest {
     JoinRequest {
         name: config.node_name.clone(),
@@ -140,7 +150,7 @@ pub fn node_of(identity: Option<&Identity>) -> NodeId {
     identity.map_or(FIRST, Identity::node)
 }
 
-/// Starts the replica of meta.
+/// Starts the local meta replica.
 pub async fn start_meta(host: &Host, identity: Option<&Identity>) -> anyhow::Result<(Group, Views)> {
     let (machine, views) = meta::Machine::new();
     let replica = identity.map(Identity::meta_replica).transpose()?;
@@ -148,14 +158,14 @@ pub async fn start_meta(host: &Host, identity: Option<&Identity>) -> anyhow::Res
         (None, _) => Bootstrap::SingleVoter,
         (Some(replica), None) => Bootstrap::Joining { replica },
         (Some(replica), Some(stored)) if replica == stored => Bootstrap::Resume,
-        // It would wait for ever for a leader that knows it.
-        _ => bail!("the log in the data directory was begun by another node: start with an empty data directory"),
+        // The replica would wait for ever, because no leader has it as a member.
+        _ => bail!("the log in the data directory belongs to another node: start with an empty data directory"),
     };
     let group = host.start_group(META, Box::new(machine), bootstrap).await.context("start meta")?;
     Ok((group, views))
 }
 
-/// Makes a one-node cluster over whatever tables the bucket has, unless there is one.
+/// Bootstraps a single-node cluster with the tables already in the bucket. Does nothing if the cluster exists.
 pub async fn make_cluster(
     config: &Config,
     door: &Door,
@@ -167,7 +177,7 @@ pub async fn make_cluster(
         return Ok(());
     }
     let restored = match rebuild::restore(tables).await {
-        // Somebody has to look first.
+        // An operator must investigate first.
         Err(e @ store::Error::Foreign { .. }) => return Err(Refused(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,
     };
@@ -192,17 +202,17 @@ pub async fn make_cluster(
         epoch: restored.epoch,
         tables: restored.tables,
     };
-    let applied = meta.propose(Command::Init(init).encode()).await.context("make the cluster")?;
+    let applied = meta.propose(Command::Init(init).encode()).await.context("create the cluster")?;
     match Answer::decode(&applied.reply)? {
-        Answer::Refused(refusal) => Err(anyhow!("make the cluster: {refusal}")),
+        Answer::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
         _ => {
-            tracing::info!(shards = config.shards, tables = found, "made a one-node cluster");
+            tracing::info!(shards = config.shards, tables = found, "created a single-node cluster");
             Ok(())
         }
     }
 }
 
-/// What a node that made its cluster, or made it in an earlier release, keeps of itself; the bucket is its cluster's before.
+/// Claims the bucket, then writes the identity of a node that bootstrapped its cluster, now or in an earlier release.
 pub async fn remember(config: &Config, bucket: &Bucket, meta: &Group, views: &Views) -> anyhow::Result<Identity> {
     let state = views.current();
     let cluster = state.cluster.context("BUG: a cluster without an id")?.to_string();
@@ -213,12 +223,12 @@ pub async fn remember(config: &Config, bucket: &Bucket, meta: &Group, views: &Vi
     Ok(me)
 }
 
-/// Says to peers who this node is.
+/// Sets the identity that this node presents to its peers.
 pub fn introduce(peers: &Peers, me: &Identity) {
     peers.identify(peers::Identity { cluster: me.cluster.clone(), node: me.node() });
 }
 
-/// Waits until meta has told this node of itself.
+/// Waits until this node appears in its local view of meta.
 pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -> anyhow::Result<()> {
     let mut views = meta.views.clone();
     let mut said = clock.monotonic();
@@ -227,7 +237,7 @@ pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -
         if state.nodes.contains_key(&me.node()) {
             return Ok(());
         }
-        // Ids are given in order, and a node is in the list from the moment it has its own.
+        // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
         if state.next_node > me.node().0 {
             let why = format!("the cluster does not take this node back: node {} was removed. {HINT}", me.node());
             return Err(Refused(why).into());
@@ -242,9 +252,9 @@ pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -
     }
 }
 
-/// Keeps addresses of the other nodes as meta knows them. One that is removed while it runs keeps its own: it has to hear of it,
-/// and to hand over what it leads. So does one that said where it is now, until meta decides anything about it: where all nodes
-/// have moved, what meta knows of the others is old.
+/// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
+/// the removal and transfer leadership. An address announced directly is kept until meta's record of it changes: if all
+/// nodes have moved, meta's addresses are outdated.
 pub async fn follow_addresses(peers: Peers, mut views: Views) {
     let mut known = BTreeMap::new();
     loop {
@@ -266,7 +276,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_joins_says_where_it_can_be_reached() {
         let mut config = Config { grpc: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
-        assert!(Door::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "alone, nobody asks");
+        assert!(Door::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "fine without join");
         config.join = "n0:9095".to_owned();
         let error = Door::open(&config, None).await.err().unwrap().to_string();
         assert!(error.starts_with("setting grpc_advertise: other nodes cannot reach 0.0.0.0:"), "{error}");

@@ -1,6 +1,8 @@
-//! What a node is built of, from its settings.
+//! Builds the components of a node from its settings.
 //!
-//! *Invariants:* the node's id is known before its log is opened, and its log before anything that writes to it.
+//! *Flow:* `open` sets up the identity, bucket, log, meta and gRPC; the other methods build the roles on top.
+//!
+//! *Invariants:* the node's id is known before the log is opened, and the log is open before any writer exists.
 //!
 //! *Not here:* the order of starting and stopping (`node`).
 
@@ -62,15 +64,15 @@ use crate::store::{self, Bucket, Tables};
 
 /// Version of the tables' columns and rules.
 const SCHEMA_VERSION: u32 = 2;
-/// Share of the block cache that goes to open readers.
+/// Open block readers get the cache memory divided by this.
 const READER_SHARE: u64 = 2;
-/// Longest a node waits for its groups before it takes requests.
+/// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
-/// Longest that a window waits in memory for samples that come late, milliseconds.
+/// Maximum time that a window stays in memory waiting for late samples.
 const LATE_MS: i64 = WINDOW_MS / 2;
 
-/// Everything the roles share while they are built.
+/// The dependencies shared by the roles.
 pub struct Parts {
     pub config: LiveConfig,
     pub clock: Arc<dyn Clock>,
@@ -81,14 +83,12 @@ pub struct Parts {
     pub tables: Arc<Tables>,
     pub meta: meta::Client,
     pub leases: Arc<Leases>,
-    /// Series in the heads of this node.
+    /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    /// Rules and alerts, as this node's replica has them.
     pub alerting: alerting::Shared,
     pub metrics: Metrics,
 }
 
-/// Figures of all roles.
 pub struct Metrics {
     pub raft: raft::Metrics,
     meta: meta::Metrics,
@@ -118,7 +118,7 @@ impl Metrics {
 }
 
 impl Parts {
-    /// Finds out who this node is, opens its log and meta, lets other nodes in; makes the cluster if there is none.
+    /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
     pub async fn open(
         config: LiveConfig,
         clock: Arc<dyn Clock>,
@@ -135,7 +135,7 @@ impl Parts {
             Some(me) => {
                 bucket::keep(&bucket, &me.cluster, bucket::may_claim(&bucket)).await?;
             }
-            // Before there is a log: a node that is refused here can still join another cluster.
+            // Check before creating the log, so that a node rejected here can still join another cluster.
             None if !is_begun => bucket::probe(&bucket, &config, false).await?,
             None => {}
         }
@@ -174,7 +174,7 @@ impl Parts {
         background.spawn(membership::follow_addresses(peers, meta.views.clone()));
         let told = Arc::clone(&refused);
         let announcer = Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), refused };
-        // At work before the node has heard anything: nobody can tell it, if it is not where the others believe.
+        // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn(announcer.run());
         tokio::select! {
             entered = membership::enter(&meta, &me, &clock) => entered?,
@@ -189,7 +189,7 @@ impl Parts {
         Ok(Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics })
     }
 
-    /// Keeps asking the other nodes for signs of life, and agrees on the time with them.
+    /// Starts probing the other nodes and synchronising cluster time.
     pub fn compare_clocks(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         let (pulses, metrics) = (peers.pulses(), self.metrics.clocks.clone());
@@ -197,7 +197,7 @@ impl Parts {
         background.spawn(ClockKeeper { views, pulses, clock, metrics }.run());
     }
 
-    /// Starts the replicas that belong here, and what keeps them so; answers when those that were here before are up.
+    /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
     pub async fn start_shards(&self, background: &mut JoinSet<()>) -> anyhow::Result<Shards> {
         let shards = Shards::default();
         let (me, host, meta) = (self.me.node(), self.host.clone(), self.meta.clone());
@@ -215,7 +215,7 @@ impl Parts {
         let state = self.meta.views.current();
         replicas.resume().await.context("start the shards")?;
         if state.nodes.len() == 1 {
-            // Nobody else could: the first start is not over before they are there.
+            // No other node can serve the shards, so the first start must wait for them.
             replicas.settle(&state).await.context("start the shards")?;
         }
         background.spawn(replicas.run());
@@ -236,10 +236,10 @@ impl Parts {
         Ok(shards)
     }
 
-    /// Waits until the groups of this node have applied what was acknowledged before, as long as that is worth waiting for.
+    /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
     pub async fn catch_up(&self) {
         let all = async {
-            // Meta says which there are.
+            // Meta goes first, because it lists the groups.
             is_caught_up(&self.meta.group).await;
             join_all(self.groups().iter().map(is_caught_up)).await
         };
@@ -248,9 +248,9 @@ impl Parts {
         }
         tracing::warn!("some groups are behind or have no leader yet");
         let groups = self.groups();
-        // Who reaches nobody is of no use, and must not pass for restarted: the next node would be stopped.
+        // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
         select_all(groups.iter().map(|group| Box::pin(is_caught_up(group)))).await;
-        // Nor must one whose copies are not there yet. A group without a leader may be without one for long.
+        // Lagging replicas delay readiness for the same reason. Skip leaderless groups, which may not recover soon.
         join_all(groups.iter().map(|group| async move {
             while group.leader().is_some() && group.read_index().await.is_err() {
                 tokio::time::sleep(CATCH_UP_PAUSE).await;
@@ -259,7 +259,7 @@ impl Parts {
         .await;
     }
 
-    /// Has `ready` say that the node is: at once, unless copies are missing for a disk that it lost, and until it is removed.
+    /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
     pub fn say_when_ready(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
         background.spawn(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
@@ -273,7 +273,7 @@ impl Parts {
         }
     }
 
-    /// The groups of this node that its cluster still has.
+    /// The local groups that still exist in meta.
     fn groups(&self) -> Vec<Group> {
         let state = self.meta.views.current();
         self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
@@ -322,8 +322,8 @@ impl Parts {
         }
     }
 
-    /// How long windows wait for late samples, milliseconds. Later ones make a generation of their own, and a day is merged
-    /// once more: a tenant that may be a year late must not keep the rest.
+    /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
+    /// The cap stops one tenant that may be a year late from delaying all flushes.
     fn out_of_order_ms(&self) -> i64 {
         let widest = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(widest);
@@ -408,7 +408,7 @@ impl Parts {
             clock: Arc::clone(&self.clock),
             ask: rooms::over(self.meta.peers.clone()),
             homes: Mutex::default(),
-            // Numbers ascend across restarts, too.
+            // Seeded from the clock, so numbers keep increasing across restarts.
             number: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         };
         Ingest {
@@ -431,7 +431,6 @@ impl Parts {
         }
     }
 
-    /// The cache over the bucket, for data files.
     pub async fn cache(&self) -> anyhow::Result<CachedStore> {
         let config = &self.config.store;
         let memory_bytes = config.cache_memory_bytes.0 - config.cache_memory_bytes.0 / READER_SHARE;
@@ -441,16 +440,16 @@ impl Parts {
         let namespace = format!("{cluster} {}", self.bucket.url());
         let cache = CacheConfig { memory_bytes: memory_bytes as usize, disk, namespace };
         let store = Arc::clone(self.bucket.timely().store());
-        CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the cache of blocks")
+        CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
     }
 
-    /// The heads of this node, for others. What they take counts for the queries of this node.
+    /// Serves the local heads to other nodes. The memory used counts against this node's query budget.
     pub fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
         HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)
     }
 
-    /// Reads what is stored, for the ingest path.
+    /// Builds the reader of stored samples for the write path.
     pub fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
         let (leaf, node) = (Arc::clone(&queries.leaf), Arc::clone(heads.budget()));
         StoredReader { leaf, node, max_bytes: self.config.query.max_bytes.0 }
@@ -491,7 +490,7 @@ impl Parts {
     }
 }
 
-/// Waits until a group has applied what was acknowledged before.
+/// Waits until a group has applied all previously acknowledged entries.
 async fn is_caught_up(group: &Group) {
     while let Err(e) = group.read_index().await {
         tracing::debug!(group = group.id().0, error = %e, "still catching up");

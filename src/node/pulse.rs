@@ -1,8 +1,8 @@
-//! Asks the other nodes for signs of life, and what their clocks show.
+//! Probes the other nodes for liveness and reads their clocks.
 //!
-//! *Invariants:* a node that is slow to answer, or does not, delays no question to another one.
+//! *Invariants:* a slow or unreachable node never delays the probe of another node.
 //!
-//! *Not here:* what is made of the answers (`quiet`, `clocks`, `ingest::distributor`).
+//! *Not here:* using the results (`quiet`, `clocks`, `ingest::distributor`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,25 +17,19 @@ use crate::meta::Views;
 use crate::model::NodeId;
 use crate::peers::{Peers, Pulse, Pulses};
 
-/// How often each node is asked.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// How long an answer may take.
 const ANSWER: Duration = Duration::from_millis(500);
 
-/// Keeps [`Pulses`] up to date.
+/// Keeps the probe results in [`Peers`] up to date.
 pub struct PulseTaker {
-    /// This node.
     pub me: NodeId,
-    /// Which other nodes there are.
     pub views: Views,
-    /// Connections to them.
     pub peers: Peers,
-    /// For the times of the answers.
     pub clock: Arc<dyn Clock>,
 }
 
 impl PulseTaker {
-    /// Works until dropped.
+    /// Runs until dropped.
     pub async fn run(self) {
         let pulses = self.peers.pulses();
         let mut asked = FuturesUnordered::new();
@@ -60,7 +54,7 @@ impl PulseTaker {
     async fn ask(&self, node: NodeId, pulses: &Pulses) -> NodeId {
         let at = self.clock.monotonic();
         if let Ok(Ok(wall_ms)) = tokio::time::timeout(ANSWER, self.peers.clock_of(node, ANSWER)).await {
-            // Its clock was read between question and answer.
+            // Assume that the remote clock was read halfway through the round trip.
             let read = (at + self.clock.monotonic()) / 2;
             let ahead_ms = (wall_ms != 0).then(|| wall_ms - read.as_millis() as i64);
             pulses.note(node, Pulse { at, ahead_ms });

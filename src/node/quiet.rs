@@ -1,9 +1,11 @@
-//! Groups in which nothing happens fall silent: no ticks, no heartbeats; hundreds of idle groups cost next to nothing.
+//! Quiesces idle groups: they stop ticking and sending heartbeats, so hundreds of them cost almost nothing.
 //!
-//! *Invariants:* safety is Raft's alone: this only decides who keeps a clock. Followers fall silent first, and only while the
-//! leader's node answers pings; a leader falls silent when nothing has happened for twice as long, so no follower that still
-//! keeps a clock misses its heartbeats. Whatever happens to a group wakes its replicas, and so does the silence of the node
-//! that leads it. Meta never falls silent.
+//! *Invariants:*
+//! - Safety depends only on Raft. This module only switches timers on and off.
+//! - Followers quiesce first, and only while the leader's node responds to probes. A leader waits twice as long, so no
+//!   ticking follower misses its heartbeats.
+//! - Replicas wake on any activity in their group, or when the leader's node becomes unreachable.
+//! - Meta never quiesces.
 //!
 //! *Not here:* elections and leases (`raft`).
 
@@ -17,35 +19,29 @@ use crate::model::NodeId;
 use crate::peers::Pulses;
 use crate::raft::{Activity, Group, GroupId, Host, Metrics};
 
-/// How often groups are looked at.
 const CHECK: Duration = Duration::from_millis(250);
-/// Nothing must happen for so long at least: a group that has lost its leader elects another one meanwhile.
+/// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
 pub const LEAST: Duration = Duration::from_secs(3);
-/// A node that has not answered for so long is taken for dead.
+/// A node that has not responded for this long is considered dead.
 const DEAD: Duration = Duration::from_secs(1);
 
-/// Lets the groups of this node fall silent and wakes them.
+/// Quiesces and wakes the groups of this node.
 pub struct Quiet {
-    /// The groups of this node.
     pub host: Host,
-    /// Signs of life of the other nodes.
     pub pulses: Pulses,
-    /// For how long nothing has happened.
     pub clock: Arc<dyn Clock>,
-    /// How long nothing must happen for a follower to fall silent.
+    /// Idle time after which a follower quiesces.
     pub after: Duration,
-    /// Figures.
     pub metrics: Metrics,
 }
 
-/// What was seen of a group.
+/// The last observed activity of a group.
 struct Seen {
     activity: Activity,
     since: Duration,
     quiet: bool,
 }
 
-/// What becomes of a replica's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Turn {
     Stay,
@@ -53,15 +49,15 @@ enum Turn {
     Wake,
 }
 
-/// What is known of a replica when its clock is decided on.
+/// The inputs for deciding whether a replica quiesces or wakes.
 #[derive(Debug, Clone, Copy)]
 struct Situation {
     quiet: bool,
     idle: Duration,
     leads: bool,
-    /// Whether every member has everything; only a leader knows.
+    /// Whether every member has all entries. Only known on the leader.
     even: bool,
-    /// Whether there is a leader whose node answers.
+    /// Whether the group has a leader on a reachable node.
     led: bool,
 }
 
@@ -77,13 +73,13 @@ fn decide(now: Situation, after: Duration) -> Turn {
 }
 
 impl Quiet {
-    /// Works until dropped; what is silent then stays so until something happens to it.
+    /// Runs until dropped. Groups that are quiesced at that point stay so until their next activity.
     pub async fn run(self) {
         let mut seen: HashMap<GroupId, Seen> = HashMap::new();
         loop {
             tokio::time::sleep(CHECK).await;
             let groups: Vec<Group> = self.host.groups().into_iter().filter(|group| group.id() != META).collect();
-            // Who is alone keeps no clock anyway.
+            // A single-replica group does not tick anyway.
             let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_alone()).collect();
             let now = self.clock.monotonic();
             let alive = |node: NodeId| self.pulses.is_alive(node, now, DEAD);

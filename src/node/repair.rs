@@ -1,9 +1,9 @@
-//! Checks the log of a node that does not run, and repairs that of a node that is alone.
+//! Checks the log of a stopped node, and repairs the log of a single-node cluster.
 //!
-//! *Invariants:* a repair writes a new log beside the damaged one and puts it in its place at the end, in one step; the damaged one stays.
-//! Nothing is repaired whose catalog would differ from the bucket, nor on a node that others have copies of.
+//! *Invariants:* a repair writes a new log next to the damaged one, swaps them atomically, and keeps the damaged log.
+//! A repair is refused if the resulting catalog would differ from the bucket, or if other nodes have replicas.
 //!
-//! *Not here:* reading what is whole (`raft::salvage`), shards with gaps (`ingest::shard`).
+//! *Not here:* reading the intact entries (`raft::salvage`), shards with gaps (`ingest::shard`).
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -29,31 +29,30 @@ use crate::store::catalog::tables::newest_version;
 use crate::store::layout::{self, app_of};
 use crate::store::{self, Bucket, Tables};
 
-/// Where the new log is written.
+/// Directory in which the new log is written.
 const NEW: &str = "raft.new";
-/// What the damaged one is called afterwards.
+/// Directory of the damaged log after a repair.
 const DAMAGED: &str = "raft.damaged";
 
-/// The log of a node that does not run.
+/// The log of a stopped node.
 pub struct StoppedLog {
     salvage: Salvage,
     data_dir: PathBuf,
-    /// What its cluster was, as far as the log says.
+    /// Meta's state, as far as it can be recovered from the log.
     state: Arc<State>,
     meta: (meta::Machine, Replayed),
     _lock: Lock,
 }
 
-/// What became of a group.
+/// The recovered and lost data of one group.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// The group.
     pub group: String,
-    /// Entries since its last snapshot that are whole.
+    /// Intact entries since the last snapshot.
     pub entries: u64,
-    /// Entries that are lost.
+    /// Number of lost entries.
     pub lost: u64,
-    /// Samples that are whole, of series that began after the first lost entry: which series they are of is lost.
+    /// Intact samples whose series cannot be identified, because it was created after the first lost entry.
     pub lost_samples: u64,
 }
 
@@ -70,11 +69,11 @@ fn metrics() -> Metrics {
 }
 
 impl StoppedLog {
-    /// Claims a data directory and reads its log.
+    /// Locks a data directory and reads its log.
     pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let dir = data_dir.join(LOG);
         if !dir.join("log").is_dir() {
-            bail!("{} is no data directory of a node: it has no log", data_dir.display());
+            bail!("{} is not a data directory: it has no log", data_dir.display());
         }
         let lock = Lock::take(data_dir)?;
         let mut salvage = Salvage::read(disk(), dir, clock(), metrics())?;
@@ -84,27 +83,26 @@ impl StoppedLog {
         Ok(Self { salvage, data_dir, state: views.current(), meta: (machine, replayed), _lock: lock })
     }
 
-    /// Number of its segments.
     pub fn segments(&self) -> usize {
         self.salvage.segments
     }
 
-    /// What cannot be read.
+    /// The unreadable parts of the log.
     pub fn damage(&self) -> &[Damage] {
         &self.salvage.damage
     }
 
-    /// Nodes of the cluster.
+    /// Number of nodes in the cluster.
     pub fn nodes(&self) -> usize {
         self.state.nodes.len()
     }
 
-    /// Bytes of a write at the end of the log that is not whole: the node was killed then, or they are damaged.
+    /// Size of an incomplete write at the end of the log, caused by a crash or by corruption.
     pub fn torn_bytes(&self) -> u64 {
         self.salvage.torn_bytes
     }
 
-    /// What is lost of each group.
+    /// Reports the losses of each group.
     pub fn check(&mut self) -> anyhow::Result<Vec<Outcome>> {
         let all = self.salvage.groups();
         let outcome = |id| {
@@ -117,16 +115,16 @@ impl StoppedLog {
         all.into_iter().map(outcome).collect()
     }
 
-    /// Why this log cannot be repaired and what to do instead, if so.
+    /// If the log cannot be repaired, returns the reason and the alternative.
     pub fn hindrance(&self) -> Option<String> {
         match self.nodes() {
             1 => None,
-            0 => Some(format!("what the log says of the cluster is lost. {}", self.from_bucket())),
+            0 => Some(format!("the cluster's metadata in the log is lost. {}", self.from_bucket())),
             nodes => Some(format!("the node is one of {nodes}, and the others have copies: {FROM_OTHERS}")),
         }
     }
 
-    /// Puts a new log in the place of the damaged one; what became of each group, and where the damaged one is.
+    /// Replaces the damaged log. Returns a report per group and the new path of the damaged log.
     pub async fn repair(mut self) -> anyhow::Result<(Vec<Outcome>, PathBuf)> {
         if let Some(hindrance) = self.hindrance() {
             bail!("{hindrance}");
@@ -182,10 +180,9 @@ impl StoppedLog {
         Ok((outcome, replayed, remains.finish(flushed)?))
     }
 
-    /// Refuses a catalog that lacks versions which the bucket has: the next ones would get their numbers.
+    /// Fails if the bucket has catalog versions that meta has lost, because new commits would reuse their numbers.
     async fn compare_with_bucket(&self) -> anyhow::Result<()> {
-        let identity =
-            Identity::read(&self.data_dir)?.context("the data directory does not say which bucket it has")?;
+        let identity = Identity::read(&self.data_dir)?.context("cannot find the bucket: node.json is missing")?;
         let bucket = Bucket::open(&identity.bucket)?;
         let tables = Tables::new(bucket.clone(), store::Metrics::default());
         for dir in tables.all().await? {
@@ -197,24 +194,24 @@ impl StoppedLog {
         Ok(())
     }
 
-    /// What to do where the log does not say enough.
+    /// Recovery instructions for a log that has lost too much.
     fn from_bucket(&self) -> String {
         format!(
-            "Begin anew with what was flushed to the bucket: move raft/ and node.json out of {}, remove the object \
+            "Start again from the data flushed to the bucket: move raft/ and node.json out of {}, remove the object \
              {} from the bucket, and start the node",
             self.data_dir.display(),
             layout::OWNER
         )
     }
 
-    /// Gives the new log the name of the damaged one; the name of that.
+    /// Swaps the new log into place, and returns the new path of the damaged log.
     fn exchange(&self, new: &Path) -> anyhow::Result<PathBuf> {
         let old = self.data_dir.join(LOG);
         let names = std::iter::once(DAMAGED.to_owned()).chain((2..).map(|n| format!("{DAMAGED}-{n}")));
         let kept = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
-        let kept = kept.context("BUG: names are infinite")?;
+        let kept = kept.context("BUG: no unused name for the damaged log")?;
         give_to_owner(&self.data_dir, new, &old)?;
-        // In one step: a node that finds no log takes itself for a new one.
+        // The swap must be atomic: a node that finds no log starts as a new node.
         let exchanged = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
         exchanged.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
         fs::rename(new, &kept).with_context(|| format!("rename {} to {}", new.display(), kept.display()))?;
@@ -223,13 +220,13 @@ impl StoppedLog {
     }
 }
 
-/// Gives files the owner of the log that they replace: repairs are often made by root.
+/// Gives the new files the same owner as the old log, because repairs are often run as root.
 fn give_to_owner(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
-    let owner = fs::metadata(old).with_context(|| format!("look at {}", old.display()))?;
+    let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
     let mut paths = vec![data_dir.join("lock"), new.to_owned()];
     while let Some(path) = paths.pop() {
         let given = std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()));
-        given.with_context(|| format!("give {} to the owner of {}", path.display(), old.display()))?;
+        given.with_context(|| format!("chown {} to the owner of {}", path.display(), old.display()))?;
         if path.is_dir() {
             let inside =
                 fs::read_dir(&path).and_then(|all| all.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
@@ -239,7 +236,7 @@ fn give_to_owner(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Why a node does not start. A damaged log will be damaged the next time, too: it has to be looked at.
+/// Turns a start-up error caused by log corruption into a permanent failure with advice. A restart would not help.
 pub fn explain(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
     let is_damage = |cause: &(dyn std::error::Error + 'static)| {
         matches!(cause.downcast_ref::<RaftError>(), Some(RaftError::Corrupt { .. }))
@@ -248,11 +245,11 @@ pub fn explain(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
         return e;
     }
     let dir = data_dir.display();
-    Refused(format!("{e:#}. `metrolith log check --data-dir {dir}` says what is lost and what to do")).into()
+    Refused(format!("{e:#}. `metrolith log check --data-dir {dir}` shows what is lost and what to do")).into()
 }
 
-/// What to do with a damaged node of a cluster.
-const FROM_OTHERS: &str = "move its data directory away and start it, it gets what they have \
+/// Recovery instructions for a damaged node in a multi-node cluster.
+const FROM_OTHERS: &str = "move its data directory away and start it to restore the data from them \
                                (see \"Clusters\" in docs/operations.md)";
 
 impl Outcome {
@@ -261,7 +258,7 @@ impl Outcome {
     }
 }
 
-/// Replays a group whose commands can do without those that are lost: they name what they change.
+/// Replays a group, skipping lost entries. This works where each command names the state that it changes.
 fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<Replayed> {
     let replayed = salvage.replay(id, &mut |step| {
         match step {

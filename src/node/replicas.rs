@@ -1,10 +1,12 @@
-//! The replicas that belong on this node, but for meta's: starts what the cluster wants here, removes what it does not.
+//! Starts and removes this node's replicas to match the placements. The meta replica is managed separately.
 //!
-//! *Invariants:* a replica that is not in the log begins only if a read of meta has just confirmed that it belongs here: an
-//! old view could make a second group of the same name, or bring back a replica that has left, without its promises. One that
-//! is in the log votes until the group's leader says that it is no member any more, so no group loses a vote it counts on.
+//! *Invariants:*
+//! - A replica that is not in the log starts only after a fresh read of meta confirms its placement. A stale view could
+//!   bootstrap a group twice, or revive a removed replica without its votes and acknowledged entries.
+//! - A replica in the log keeps voting until the leader reports that it is no longer a member, so no group loses a vote
+//!   that it relies on.
 //!
-//! *Not here:* what is wanted (`meta::placement`), members of a group (`node::members`).
+//! *Not here:* choosing placements (`meta::placement`), group membership (`node::members`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,34 +25,28 @@ use crate::meta::{self, META, State, shard_of_group};
 use crate::model::NodeId;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
 
-/// How often what is here is compared with what is wanted, without a change of either.
+/// Reconciliation interval while meta does not change.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// How long a group that is over stays for queries that know it.
+/// How long a retired group is kept for queries that still refer to it.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// Keeps this node's replicas as they are wanted.
+/// Reconciles this node's replicas with the placements.
 pub struct Replicas {
-    /// This node.
     pub me: NodeId,
-    /// Its groups.
     pub host: Host,
-    /// Its shards.
     pub shards: Shards,
-    /// What is wanted.
     pub meta: meta::Client,
-    /// Series in the heads of this node.
+    /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    /// Rules and alerts.
     pub alerting: alerting::Shared,
-    /// For the linger.
     pub clock: Arc<dyn Clock>,
-    /// Groups that are over, and since when.
+    /// When each retired group was first seen to be retired.
     pub over: Mutex<HashMap<GroupId, Duration>>,
 }
 
 impl Replicas {
-    /// Works until dropped, which is safe at any moment.
+    /// Runs until dropped, which is safe at any point.
     pub async fn run(self) {
         let mut views = self.meta.views.clone();
         loop {
@@ -65,22 +61,23 @@ impl Replicas {
         }
     }
 
-    /// Starts what is in the log of this node: what it may do without asking anybody. That somebody else is to have a replica
-    /// does not matter: its vote counts until it is out of its group.
+    /// Starts the replicas stored in the local log, which needs no other node. This includes replicas now placed
+    /// elsewhere, because their votes count until they leave the group.
     pub async fn resume(&self) -> Result<(), RaftError> {
         let stored = self.host.stored_groups().into_iter().filter(|group| *group != META);
         futures::future::try_join_all(stored.map(|group| self.start(group, Bootstrap::Resume))).await?;
         Ok(())
     }
 
-    /// Starts and removes replicas until they are as `state` wants them.
+    /// Starts and removes replicas to match `state`.
     pub async fn settle(&self, state: &State) -> Result<(), RaftError> {
         let wanted = self.wanted(state);
         self.resume().await?;
         let mut confirmed = false;
         for (group, replica) in &wanted {
             let founders = state.founders.get(group).filter(|founders| founders.contains_key(replica));
-            // One that lost power before it knew its group would wait for a leader, and so would the others if all did.
+            // An initial member that lost power before storing its membership must bootstrap again. Otherwise it would
+            // wait for a leader, for ever if all members did the same.
             let here = self.host.group(*group).filter(|here| here.replica() == *replica && here.is_blank());
             if self.host.stored_replica(*group).is_some() && (founders.is_none() || here.is_none()) {
                 continue;
@@ -88,7 +85,7 @@ impl Replicas {
             if !std::mem::replace(&mut confirmed, true) {
                 self.meta.barrier().await?;
                 if self.meta.views.current().groups != state.groups {
-                    // The view was old; the new one comes at once.
+                    // The view was stale. The new one triggers another pass at once.
                     return Ok(());
                 }
             }
@@ -106,7 +103,7 @@ impl Replicas {
         for group in self.host.stored_groups().into_iter().filter(|group| *group != META) {
             let Some(replica) = self.host.stored_replica(group) else { continue };
             if wanted.get(&group) != Some(&replica) && self.is_out(state, group, replica).await {
-                // It never begins again, so nobody may want it, nor have wanted it since the leader was asked.
+                // Removal is permanent, so confirm that no placement has changed since the leader was queried.
                 self.meta.barrier().await?;
                 if self.meta.views.current().groups != state.groups {
                     return Ok(());
@@ -124,7 +121,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// The replicas that belong here.
+    /// The replicas placed on this node.
     fn wanted(&self, state: &State) -> BTreeMap<GroupId, ReplicaId> {
         let here = |(group, placement): (&GroupId, &meta::Placement)| Some((*group, placement.replica_on(self.me)?));
         state.groups.iter().filter(|(group, _)| **group != META).filter_map(here).collect()
@@ -137,7 +134,7 @@ impl Replicas {
                 let machine = alerting::Machine::new(self.alerting.clone());
                 return self.host.start_group(id, Box::new(machine), bootstrap).await.map(drop);
             }
-            // It is there, or is meta's, which a node has before all others.
+            // The replica is already running. Meta's starts before all others.
             _ => return Ok(()),
         };
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), SystemRng.next_u64()))));
@@ -147,24 +144,25 @@ impl Replicas {
         Ok(())
     }
 
-    /// Whether a replica that is not wanted has left its group: its leader knows, or the group is over.
+    /// Whether a replica that is no longer placed here can be deleted: its leader confirms that it has left, or the
+    /// group has retired.
     async fn is_out(&self, state: &State, group: GroupId, replica: ReplicaId) -> bool {
         let is_new = |founders: &BTreeMap<ReplicaId, NodeId>| !founders.contains_key(&replica);
         if group == GroupId::ALERTING && state.founders.get(&group).is_some_and(is_new) {
-            // The one before was given up.
+            // The replica belongs to an earlier, abandoned alerting group.
             return true;
         }
         let Some(placement) = state.groups.get(&group) else {
             if !has_retired(state, group) {
                 return false;
             }
-            // A query that was planned before the epoch retired may still ask for it.
+            // A query planned before the epoch retired may still read the group.
             let now = self.clock.monotonic();
             let since = *self.over.lock().entry(group).or_insert(now);
             return now.saturating_sub(since) >= LINGER;
         };
         let members = match self.meta.members_by(group, placement.voting_nodes()).await {
-            // A group of one may be led where it was before it was to come here.
+            // A single-replica group may still be led from the node where it was placed before.
             None => self.meta.members_by(group, state.nodes.keys().copied().collect()).await,
             members => members,
         };
@@ -172,8 +170,8 @@ impl Replicas {
     }
 }
 
-/// Whether a group that `state` does not name is of an epoch that is over. After a restart a node may know less than it did, and
-/// a group it does not know yet is no reason to forget what was acknowledged.
+/// Whether a group missing from `state` belongs to a retired epoch. After a restart the view of meta can lag, so a
+/// merely unknown group must keep its acknowledged writes.
 fn has_retired(state: &State, group: GroupId) -> bool {
     shard_of_group(group).is_some_and(|(epoch, _)| epoch < state.shard_map.epoch)
 }

@@ -1,6 +1,7 @@
-//! Builds what evaluates rules on this node, and reads its rule files.
+//! Builds this node's ruler and loads its rule files.
 //!
-//! *Invariants:* rule files are read at the start and at SIGHUP, the configuration too then; one that is wrong ends nothing.
+//! *Invariants:* rule files are loaded at start-up and on SIGHUP, which also reloads the configuration. An invalid file
+//! never stops the node.
 //!
 //! *Not here:* evaluating (`alerting`), the configuration API (`api::http::ruler`).
 
@@ -36,7 +37,7 @@ use crate::rules::template::strings;
 const RETRY: Duration = Duration::from_secs(1);
 
 impl Parts {
-    /// Starts to evaluate rules, to send alerts and to follow the rule files.
+    /// Starts the ruler, the notifier and the rule file loader.
     pub fn start_rules(
         &self,
         ingest: &Arc<Ingest>,
@@ -47,7 +48,7 @@ impl Parts {
         let files = RuleFiles::of(&self.config, self.me.node(), self.metrics.alerting.clone());
         let tools = Arc::new(self.tools(ingest, Arc::clone(queries) as _, &over_http)?);
         let elections = ReplicaElections::new(tools.client.clone(), self.metrics.alerting.clone());
-        // The write path is built once, and so is this.
+        // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
         background.spawn(Arc::clone(&tools.notifier).run());
         background.spawn(follow(files.clone(), self.config.clone(), Arc::clone(&tools)));
@@ -55,7 +56,7 @@ impl Parts {
         Ok(Rules { backfills: Backfills::new(Arc::clone(&tools)), tools, files })
     }
 
-    /// What rules are evaluated with; `connect` makes the ways to Alertmanagers.
+    /// Builds the ruler's dependencies. `connect` builds the transports to Alertmanagers.
     pub fn tools(&self, ingest: &Arc<Ingest>, ask: Arc<dyn Ask>, connect: Connect<'_>) -> anyhow::Result<Tools> {
         let (config, metrics) = (&self.config, self.metrics.alerting.clone());
         let url = match config.external_url.as_str() {
@@ -87,18 +88,18 @@ impl Parts {
     }
 }
 
-/// Puts the rule files of this node in force, at the start and at SIGHUP, and then also what has changed of its configuration.
+/// Loads the rule files at start-up, and reloads them with the configuration on SIGHUP.
 async fn follow(files: RuleFiles, config: LiveConfig, tools: Arc<Tools>) {
     let mut hangups = match signal(SignalKind::hangup()) {
         Ok(hangups) => hangups,
         Err(e) => {
-            tracing::error!(error = %e, "rule files are not read at SIGHUP");
+            tracing::error!(error = %e, "cannot install the SIGHUP handler, not loading rule files");
             return std::future::pending().await;
         }
     };
     let (client, mut always) = (&tools.client, false);
     loop {
-        // Later on this node has told of the groups itself, and tells of their end.
+        // Only needed at start-up. Later the notifier tracks the groups and withdraws their alerts itself.
         let may_replace = !always && !files.patterns.is_empty() && client.barrier().await.is_ok();
         let before = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
         let loaded = match always {

@@ -1,10 +1,12 @@
-//! Takes over at once what a dead or hanging node led, instead of when its heartbeats are missed.
+//! Fast failover: starts elections as soon as a leader's node dies or hangs, without waiting for missed heartbeats.
 //!
-//! *Invariants:* safety is Raft's alone: this only asks for an election early. A node counts as dead when its port refuses
-//! connections, and as hanging when it leaves some signs of life on end unanswered; from one that is only slow little is taken,
-//! once in a while. Of the replicas that are left one stands first, the others if that comes to nothing.
+//! *Invariants:*
+//! - Safety depends only on Raft. This module only triggers elections early.
+//! - A node is dead if its port refuses connections, and hung if it misses several probes in a row. A cooldown limits
+//!   the disruption to a node that is merely slow.
+//! - The remaining replicas campaign one after another, each only if the previous one failed.
 //!
-//! *Not here:* elections (`raft`), leads that are handed over when a node stops (`node::members`).
+//! *Not here:* elections (`raft`), leadership transfer at shutdown (`node::members`).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,40 +22,36 @@ use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, Host, ReplicaId};
 
-/// How long a connection may take; and pauses after one was made, because a process does not close all at once as it dies.
+/// Connection timeout and, below, the delays before reconnecting: a dying process does not close all sockets at once.
 const CONNECT: Duration = Duration::from_millis(200);
 const AGAIN: [Duration; 3] = [Duration::from_millis(5), Duration::from_millis(20), Duration::from_millis(80)];
 
-/// How long a node that hangs is silent, at least, and at most: then its groups have elected others. How often that is looked at.
+/// A node counts as hung while the age of its last probe response is in this range. Beyond it, normal elections have
+/// already happened.
 const SILENT: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
 const LOOK: Duration = Duration::from_millis(50);
-/// How long a node is left alone from which something was taken.
+/// Minimum time between two failovers from the same hung node.
 const PAUSE: Duration = Duration::from_secs(15);
 
-/// How long each replica leaves to the one before it.
+/// Delay between the campaigns of successive replicas.
 const TURN: Duration = Duration::from_millis(150);
 
-/// Watches over the other nodes.
+/// Detects failed nodes and takes over the leadership of their groups.
 pub struct Succession {
-    /// This node.
     pub me: NodeId,
-    /// Its replicas.
     pub host: Host,
-    /// Which other nodes there are.
     pub views: Views,
-    /// Ways to them.
     pub peers: Peers,
-    /// For how long they are silent.
     pub clock: Arc<dyn Clock>,
 }
 
 impl Succession {
-    /// Works until dropped.
+    /// Runs until dropped.
     pub async fn run(self) {
         tokio::join!(self.watch_contacts(), self.watch_silence());
     }
 
-    /// Takes over from nodes that hang: their machines take connections, and say nothing.
+    /// Fails over from hung nodes, which accept connections but do not respond.
     async fn watch_silence(&self) {
         let (pulses, mut taken) = (self.peers.pulses(), BTreeMap::<NodeId, Duration>::new());
         let mut last = self.clock.monotonic();
@@ -62,7 +60,7 @@ impl Succession {
             let now = self.clock.monotonic();
             let was_away = now.saturating_sub(std::mem::replace(&mut last, now)) > LOOK * 4;
             if was_away {
-                // It is this node that hung: the others are asked first.
+                // This node itself was paused, so wait for fresh probe results.
                 tokio::time::sleep(SILENT[0] * 2).await;
                 last = self.clock.monotonic();
                 continue;
@@ -87,7 +85,7 @@ impl Succession {
         }
     }
 
-    /// Takes over what a node led, if it is dead.
+    /// Takes over the groups that a node led, if it is dead.
     async fn look_after(&self, node: NodeId) {
         if self.is_dead(node).await {
             self.take_over(node).await;
@@ -101,7 +99,7 @@ impl Succession {
         if left.is_empty() {
             return;
         }
-        tracing::info!(%node, groups = left.len(), "a node is gone, taking over what it led");
+        tracing::info!(%node, groups = left.len(), "node is unreachable, taking over leadership of its groups");
         join_all(left.into_iter().map(|(group, leader)| succeed(group, leader))).await;
     }
 
@@ -126,6 +124,6 @@ async fn succeed(group: Group, dead: ReplicaId) {
     if group.leader().is_some_and(|(leader, _)| leader == dead)
         && let Err(e) = group.succeed().await
     {
-        tracing::debug!(group = group.id().0, error = %e, "does not stand for election");
+        tracing::debug!(group = group.id().0, error = %e, "cannot start an election");
     }
 }

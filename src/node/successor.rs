@@ -1,9 +1,9 @@
-//! A node that came back without its disk is ready when nothing counts on that disk any more.
+//! Readiness of a replacement node: a node that restarted without its disk is ready once no group relies on that disk.
 //!
-//! The old one, `NAME-lost-ID`, counts in its groups until they have others: they can lose one node less than it seems. Whoever
-//! goes from node to node, to replace disks say, waits for each to be ready. What counts is whom the groups have, wherever that
-//! is: where replicas should be is known before they are there. Groups that had their majority on lost disks are not waited
-//! for: nothing brings them back.
+//! The old node, renamed `NAME-lost-ID`, stays a voter until it is replaced, so its groups tolerate one failure fewer
+//! than they appear to. A rolling operation, such as replacing disks, relies on readiness before it moves to the next
+//! node. The check uses each group's actual membership, because a placement changes before the replicas move. Groups
+//! whose majority was on lost disks cannot recover and are not waited for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,32 +16,30 @@ use crate::meta::{self, Node, Placement, State};
 use crate::model::NodeId;
 use crate::raft::{GroupId, Host};
 
-/// How often to look, and after how many looks to say that the node still waits.
+/// The check interval and, below, the number of checks between progress messages.
 const LOOK: Duration = Duration::from_millis(500);
 const LOOKS_PER_WORD: u32 = 60;
 
-/// For how many looks in a row a group may be silent that should have nothing on a lost disk: others may be away for long.
+/// Consecutive checks to wait for an unresponsive group that has no placement on a lost disk. Its nodes may be down for
+/// a long time.
 const PATIENCE: u32 = 2 * LOOKS_PER_WORD;
 
-/// Says when a node is ready that may stand in the place of a lost one.
+/// Determines when a replacement node is ready.
 pub struct Successor {
-    /// This node.
     pub me: NodeId,
-    /// Its replicas.
     pub host: Host,
-    /// Where replicas should be, and whom to ask for them.
     pub meta: meta::Client,
 }
 
 impl Successor {
-    /// Whether this node stands in the place of one that lost its disk.
+    /// Whether this node replaces one that lost its disk.
     pub fn is_one(&self) -> bool {
         let state = self.meta.views.current();
         let Some(me) = state.nodes.get(&self.me) else { return false };
         state.nodes.values().any(|node| node.is_lost() && node.name == Node::lost_name(&me.name, node.id))
     }
 
-    /// Says in time that the node is ready; works until dropped.
+    /// Reports the node as ready once no group relies on a lost disk, then idles until dropped.
     pub async fn run(self, ready: Arc<Readiness>) {
         let mut waits: BTreeMap<GroupId, u32> =
             self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect();
@@ -54,7 +52,7 @@ impl Successor {
             }
             if looks % LOOKS_PER_WORD == 0 {
                 let groups = waits.len();
-                tracing::info!(groups, "not ready: groups still count on the disk that this node lost");
+                tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
                 let still = self.leaderless(waits.keys()).await;
                 gone = silent.intersection(&still).copied().collect();
                 silent = still;
@@ -69,14 +67,14 @@ impl Successor {
         if shards > 0 {
             tracing::error!(
                 shards,
-                "too many copies were on disks that are lost: `cluster remove --force --lose-data NAME-lost-ID` has the cluster \
-                 go on without what these shards held"
+                "too many replicas were on lost disks: run `cluster remove --force --lose-data NAME-lost-ID` \
+                 to continue without the data of these shards"
             );
         }
         std::future::pending().await
     }
 
-    /// Those of these groups that still have to be waited for, and for how many looks each has been silent.
+    /// Returns the groups still to wait for, each with its number of consecutive checks without a response.
     async fn still(&self, groups: &BTreeMap<GroupId, u32>) -> BTreeMap<GroupId, u32> {
         let state = self.meta.views.current();
         let asked = groups.iter().map(|(group, silent)| async {
@@ -89,12 +87,12 @@ impl Successor {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// Whether a group counts on a lost disk, or should have this node and has it not; `None` if it does not say.
+    /// Whether a group has a voter on a lost disk, or has yet to make this node a voter. `None` if it does not respond.
     async fn counts_on_lost(&self, state: &State, group: GroupId) -> Option<bool> {
         let Some(placement) = state.groups.get(&group).filter(|placement| !is_gone(state, placement)) else {
             return Some(false);
         };
-        // Cheap, and enough for as long as most have not moved.
+        // This local check is cheap, and sufficient until most groups have moved.
         let is_missing = placement.voting_nodes().contains(&self.me) && !self.votes_in(group);
         if is_missing || lost(state, placement) > 0 {
             return Some(true);
@@ -110,7 +108,7 @@ impl Successor {
         members.is_some_and(|members| members.voters.values().any(|on| *on == self.me))
     }
 
-    /// Groups that have no leader though all nodes are there: they had more on lost disks than is known.
+    /// Groups that have no leader although all nodes are up. They had more voters on lost disks than meta shows.
     async fn leaderless(&self, groups: impl Iterator<Item = &GroupId>) -> BTreeSet<GroupId> {
         let there = self.meta.answering().await;
         let state = self.meta.views.current();
