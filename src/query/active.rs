@@ -1,10 +1,9 @@
-//! The queries of this node that are not over: who asks what, since when, and how to stop it.
+//! Registry of this node's active queries: tenant, text, start time and cancellation.
 //!
-//! *Invariants:* a query is listed from the moment it was asked until its answer is sent and its thread has ended,
-//! whichever is later. Ids are not given twice, not even by the next process (they begin with the time of its start), so
-//! that a late request to cancel hits nothing else.
+//! *Invariants:* a query is listed from its arrival until its response is sent and its thread has ended. Ids start with
+//! the process start time and are never reused, even after a restart, so a late cancellation cannot hit another query.
 //!
-//! *Not here:* running them (`query::job`), who may see the list (`api`).
+//! *Not here:* running queries (`query::job`), access to the list (`api`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +21,7 @@ use crate::promql::exec::Times;
 use crate::promql::exec::control::CancelToken;
 use crate::store::FetchStats;
 
-/// Ids of a process: bits below its start in milliseconds.
+/// Low bits of an id that count queries; the bits above hold the process start time in milliseconds.
 const COUNTER_BITS: u32 = 20;
 
 /// Identifies a query; sixteen hexadecimal digits.
@@ -30,7 +29,7 @@ const COUNTER_BITS: u32 = 20;
 pub struct QueryId(u64);
 
 impl QueryId {
-    /// Reads what [`fmt::Display`] writes.
+    /// Parses the [`fmt::Display`] form.
     pub fn parse(text: &str) -> Option<Self> {
         u64::from_str_radix(text, 16).ok().map(Self)
     }
@@ -42,33 +41,29 @@ impl fmt::Display for QueryId {
     }
 }
 
-/// What is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum QueryKind {
-    /// PromQL at one moment.
+    /// PromQL instant query.
     Instant,
-    /// PromQL over a range.
+    /// PromQL range query.
     Range,
     /// Part of another node's query.
     Fragment,
-    /// Exemplars.
     Exemplars,
     /// Remote read.
     Read,
     /// Federation.
     Federate,
-    /// Label sets.
+    /// Look-up of label sets.
     Series,
     /// Label names or values.
     Labels,
-    /// Metadata of metrics.
     Metadata,
-    /// Statistics of series.
+    /// Cardinality and TSDB statistics.
     Statistics,
 }
 
 impl QueryKind {
-    /// The word for it.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Instant => "instant",
@@ -85,80 +80,72 @@ impl QueryKind {
     }
 }
 
-/// Something to ask.
+/// Description of a query or look-up to run.
 #[derive(Debug, Clone)]
 pub struct Job {
-    /// Who asks.
     pub tenant: TenantId,
-    /// What sort of thing.
     pub kind: QueryKind,
-    /// As the client wrote it.
+    /// The query as the client wrote it.
     pub text: String,
-    /// Steps, where there are any.
+    /// Evaluation time or steps; `None` for look-ups.
     pub times: Option<Times>,
 }
 
-/// What a query took so far.
+/// Resources a query has used so far.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Spent {
-    /// Waiting for a place.
+    /// Time spent waiting for a permit.
     pub queue: Duration,
-    /// Planning, and fetching samples.
+    /// Time spent planning and fetching samples.
     pub prepare: Duration,
-    /// Evaluating.
     pub evaluate: Duration,
-    /// Processor time of its thread, where the system tells.
+    /// CPU time of the query's thread, if the OS reports it.
     pub cpu: Option<Duration>,
     /// Series read from storage.
     pub series: u64,
     /// Samples read from storage.
     pub samples: u64,
-    /// Steps that were not evaluated, because the results cache had them.
+    /// Steps served from the results cache.
     pub cached_steps: u64,
 }
 
-/// A query that is not over.
+/// A query that is queued, running or sending its response.
 #[derive(Debug)]
 pub struct Active {
-    /// Its id.
     pub id: QueryId,
-    /// What was asked.
     pub job: Job,
-    /// When it was asked, milliseconds.
+    /// Arrival time in Unix milliseconds.
     pub since_ms: i64,
-    /// When it was asked, on the monotonic clock.
+    /// Arrival time on the monotonic clock.
     pub since: Duration,
-    /// Bytes it holds.
     pub budget: Arc<QueryBudget>,
-    /// What it fetched from the bucket.
+    /// Statistics of the query's bucket reads.
     pub fetched: Arc<FetchStats>,
-    /// What it took so far.
     pub spent: Mutex<Spent>,
-    /// Tells its thread.
+    /// Cancels the evaluation thread.
     pub(super) cancel: CancelToken,
-    /// Tells whoever waits for its thread.
+    /// Wakes the tasks that wait for the query.
     pub(super) stop: CancellationToken,
     list: Arc<ActiveQueries>,
 }
 
 impl Active {
-    /// Asks it to stop.
     pub fn cancel(&self) {
         self.cancel.cancel();
         self.stop.cancel();
     }
 
-    /// Comes back when it was asked to stop.
+    /// Resolves once the query is cancelled.
     pub async fn cancelled(&self) {
         self.stop.cancelled().await;
     }
 
-    /// Most bytes it has held at once; those of columns are counted in steps.
+    /// Peak memory use. Columns are charged in coarse increments.
     pub fn peak_bytes(&self) -> u64 {
         self.budget.peak()
     }
 
-    /// Changes what it took so far.
+    /// Updates the recorded cost.
     pub(super) fn spend(&self, change: impl FnOnce(&mut Spent)) {
         change(&mut self.spent.lock());
     }
@@ -170,7 +157,6 @@ impl Drop for Active {
     }
 }
 
-/// The list.
 #[derive(Debug)]
 pub struct ActiveQueries {
     next: AtomicU64,
@@ -178,13 +164,13 @@ pub struct ActiveQueries {
 }
 
 impl ActiveQueries {
-    /// An empty list of a process that started at `now_ms`.
+    /// Creates an empty registry for a process that started at `now_ms`.
     pub fn new(now_ms: i64) -> Arc<Self> {
         let first = (now_ms.max(0) as u64) << COUNTER_BITS;
         Arc::new(Self { next: AtomicU64::new(first), queries: Mutex::default() })
     }
 
-    /// Puts a query on the list; it stays there as long as what comes back is held.
+    /// Registers a query. It stays listed until the last clone of the returned handle is dropped.
     pub(super) fn begin(
         self: &Arc<Self>,
         job: Job,
@@ -209,14 +195,14 @@ impl ActiveQueries {
         active
     }
 
-    /// All of them, oldest first; of one tenant where one is named.
+    /// Lists queries oldest first, optionally for one tenant only.
     pub fn list(&self, tenant: Option<&TenantId>) -> Vec<Arc<Active>> {
-        // Upgraded under the lock, dropped outside of it: the last one to drop takes the lock.
+        // Upgrade under the lock but drop outside it: dropping the last handle takes the lock.
         let all: Vec<_> = self.queries.lock().values().filter_map(Weak::upgrade).collect();
         all.into_iter().filter(|a| tenant.is_none_or(|t| a.job.tenant == *t)).collect()
     }
 
-    /// The one with this id, of one tenant where one is named.
+    /// Finds a query by id, optionally for one tenant only.
     pub fn find(&self, id: QueryId, tenant: Option<&TenantId>) -> Option<Arc<Active>> {
         let found = self.queries.lock().get(&id).and_then(Weak::upgrade)?;
         tenant.is_none_or(|t| found.job.tenant == *t).then_some(found)

@@ -1,11 +1,11 @@
-//! Instant queries that are evaluated one after another in one place: what a query needs before it can begin (a thread, a read index of
-//! each shard) is needed once for all of them, and what several of them select is read once.
+//! Batches of instant queries, evaluated in sequence under one permit. They share a thread and one read index per
+//! shard, and identical selections are read once.
 //!
-//! *Invariants:* an answer is the one that the query alone would have had, also if that is an error of the query itself. One that fails
-//! for another reason has no answer here: it is to be asked alone, as others may have taken its time or its bytes. All bytes are held
-//! until the last query is answered.
+//! *Invariants:* each result, including an error caused by the query itself, equals that of running the query alone. A
+//! query that fails for any other reason has no result and must be retried alone, because the others may have used up
+//! its time or memory. All memory stays charged until the last query finishes.
 //!
-//! *Not here:* which queries go together (`alerting::evaluation`).
+//! *Not here:* which queries are batched (`alerting::evaluation`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +21,21 @@ use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 
-/// Queries of one moment.
+/// Instant queries with the same evaluation time.
 #[derive(Debug, Clone)]
 pub struct QueryBatch {
-    /// Who asks.
     pub tenant: TenantId,
-    /// Whose samples are read, if not those of the one who asks.
+    /// Tenants to read instead of `tenant`, if not empty.
     pub sources: Vec<TenantId>,
-    /// The moment, milliseconds.
+    /// Evaluation time in milliseconds.
     pub at: i64,
-    /// The queries.
     pub queries: Vec<Arc<Ast>>,
 }
 
-/// An answer or why the query has none, and how long it took.
+/// A query's value or error message, and its duration.
 pub type Timed = (Result<QueryValue, String>, Duration);
 
-/// What a query says that was asked with others; `None` if alone it may say something else.
+/// Returns the result of a batched query, or `None` if running it alone might give a different one.
 pub fn settled(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
     match result {
         Ok(value) => Some(Ok(value)),
@@ -47,7 +45,7 @@ pub fn settled(result: Result<QueryValue, QueryError>) -> Option<Result<QueryVal
 }
 
 impl Queries {
-    /// Answers queries in their order; `None` for each that has to be asked alone.
+    /// Evaluates the queries in order. `None` marks a query that must be retried alone.
     pub async fn run_batch(&self, batch: QueryBatch) -> Vec<Option<Timed>> {
         let QueryBatch { tenant, sources, at, queries } = batch;
         let (count, times) = (queries.len(), Times::Instant(at));
@@ -70,7 +68,7 @@ impl Queries {
         match self.job(job, None, work).await {
             Ok(done) => done.value,
             Err(e) => {
-                tracing::debug!(error = %e, "queries are asked one by one");
+                tracing::debug!(error = %e, "query batch failed, running its queries individually");
                 vec![None; count]
             }
         }

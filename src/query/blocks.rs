@@ -1,9 +1,9 @@
-//! Open blocks: readers with their series and footers in memory, the most used ones kept.
+//! Cache of open block readers, which hold their series and footers in memory.
 //!
-//! *Invariants:* the readers kept take at most the configured bytes (as they stood when they were last used). Blocks are
-//! immutable, so a reader is never stale. A block is opened once for all who wait for it, and few are at the same time.
+//! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable, so a
+//! reader is never stale. Concurrent callers share one open of a block, and the number of concurrent opens is limited.
 //!
-//! *Not here:* cached ranges of files (`store::cache`).
+//! *Not here:* cached file ranges (`store::cache`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::block::{BlockReader, FileRef};
 use crate::error::{self, Error};
 use crate::store::catalog::snapshot::Block;
 
-/// Blocks that are opened at the same time: what they take until then counts nowhere.
+/// Limits concurrent opens, whose memory is not accounted for until they finish.
 const OPENINGS: usize = 16;
 
 type Opening = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
@@ -30,13 +30,13 @@ type Opening = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
 pub struct Blocks {
     store: Arc<dyn ObjectStore>,
     open: Cache<Path, Arc<BlockReader>>,
-    /// Those on their way.
+    /// Opens that are in flight.
     opening: Mutex<HashMap<Path, WeakShared<Opening>>>,
     places: Arc<Semaphore>,
 }
 
 impl Blocks {
-    /// Readers over `store`, taking at most about `capacity_bytes`.
+    /// Creates a cache of about `capacity_bytes` over `store`.
     pub fn new(store: Arc<dyn ObjectStore>, capacity_bytes: usize) -> Self {
         let open = CacheBuilder::new(capacity_bytes)
             .with_name("open_blocks")
@@ -45,7 +45,7 @@ impl Blocks {
         Self { store, open, opening: Mutex::default(), places: Arc::new(Semaphore::new(OPENINGS)) }
     }
 
-    /// The reader of a block.
+    /// Returns a block's reader, opening the block if it is not cached.
     pub async fn open(&self, block: &Block) -> Result<Arc<BlockReader>, Error> {
         let corrupt = |what: String| Error::new(error::Kind::Corrupt, format!("open block {}: {what}", block.name));
         let key = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
@@ -56,14 +56,14 @@ impl Blocks {
         self.opening(key, files).await
     }
 
-    /// The opening that is on its way, or a new one; it ends when nobody waits for it.
+    /// Joins the open in flight or starts one. It is cancelled when its last waiter is dropped.
     fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<Opening> {
         let mut all = self.opening.lock();
         if let Some(opening) = all.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
         let opening = self.read(key.clone(), files).shared();
-        // Those that are over make room.
+        // Remove finished opens.
         all.retain(|_, opening| opening.upgrade().is_some());
         all.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
@@ -74,7 +74,7 @@ impl Blocks {
         async move {
             let stopping = |_| Error::new(error::Kind::Unavailable, "node is stopping");
             let _place = places.acquire_owned().await.map_err(stopping)?;
-            // Another opening may have ended after this one was found missing.
+            // Another open may have finished since the cache miss.
             if let Some(entry) = open.get(&key) {
                 return Ok(Arc::clone(entry.value()));
             }
@@ -124,7 +124,7 @@ mod tests {
             tags,
             files: vec![BlockFile { kind: "series".into(), key: Path::from("series"), size: 100, rows: 1 }],
         };
-        // Whoever asked first goes away.
+        // The caller that started the open is dropped.
         let mut first = Box::pin(blocks.open(&block));
         assert!(futures::poll!(&mut first).is_pending());
         let others = futures::future::join_all([0; 3].map(|_| blocks.open(&block)));

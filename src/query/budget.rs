@@ -1,10 +1,10 @@
-//! What queries may hold and see: bytes of one query and of all queries of the node, and what the limits of a tenant say.
+//! Memory budgets per query and per node, and the tenant limits on what a query may read.
 //!
-//! *Invariants:* bytes are charged when they are taken from storage and given back when the query is over; those of columns
-//! ([`Meter`]) as soon as a column is gone. A charge that would exceed either bound fails, names the figures and changes
-//! nothing. A query that is to stop gets no more bytes.
+//! *Invariants:* bytes are charged when read from storage and released when the query ends; columns ([`Meter`]) are
+//! released as soon as they are dropped. A charge that would exceed either limit fails, reports usage and limit, and
+//! changes nothing. A cancelled query cannot charge more bytes.
 //!
-//! *Not here:* which columns there are (`promql::exec::control`).
+//! *Not here:* tracking columns (`promql::exec::control`).
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::error::{Error, HasKind, Kind};
 use crate::model::{Stopped, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 
-/// Bytes of all queries of the node.
+/// Memory budget shared by all queries of the node.
 #[derive(Debug)]
 pub struct NodeBudget {
     held: AtomicU64,
@@ -29,12 +29,11 @@ impl NodeBudget {
     }
 }
 
-/// What the limits of a tenant let a query see.
+/// Tenant limits on the data a query may read.
 #[derive(Debug, Clone, Copy)]
 pub struct Scope {
-    /// Older samples are not there for it, milliseconds.
+    /// Samples before this time are hidden from the query.
     pub oldest_ms: i64,
-    /// Most series it may read.
     pub most_series: u64,
 }
 
@@ -45,7 +44,7 @@ impl Default for Scope {
 }
 
 impl Scope {
-    /// What `limits` allow at `now`.
+    /// Derives the scope from `limits` at `now_ms`.
     pub fn of(limits: &Limits, now_ms: i64) -> Self {
         let lookback = limits.max_query_lookback.as_millis() as i64;
         let oldest_ms = if lookback == 0 { i64::MIN } else { now_ms.saturating_sub(lookback) };
@@ -54,7 +53,7 @@ impl Scope {
     }
 }
 
-/// Bytes of one query.
+/// Memory budget of one query.
 #[derive(Debug)]
 pub struct QueryBudget {
     node: Arc<NodeBudget>,
@@ -66,24 +65,24 @@ pub struct QueryBudget {
 }
 
 impl QueryBudget {
-    /// A budget of `limit` bytes within the node's, until `cancel` says stop.
+    /// Creates a budget of `limit` bytes within the node's. Charges fail once `cancel` fires.
     pub fn new(node: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
         Self { node, scope: Scope::default(), held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
     }
 
-    /// The same for a query that sees no more than `scope`.
+    /// Restricts the query to `scope`.
     pub fn within(mut self, scope: Scope) -> Self {
         self.scope = scope;
         self
     }
 
-    /// What the query sees of a range, if anything.
+    /// Clips a range to the scope; `None` if all of it is hidden.
     pub fn visible(&self, range: TimeRange) -> Option<TimeRange> {
         let oldest = self.scope.oldest_ms;
         (range.end >= oldest).then(|| TimeRange { start: range.start.max(oldest), ..range })
     }
 
-    /// An error if these are more series than the query may read.
+    /// Fails if `series` exceeds the query's series limit.
     pub fn check_series(&self, series: u64) -> Result<(), Error> {
         let most = self.scope.most_series;
         if series <= most {
@@ -93,30 +92,30 @@ impl QueryBudget {
         Err(Error::new(Kind::Limited, what))
     }
 
-    /// Takes `bytes` until the query ends.
+    /// Charges `bytes` until they are released or the query ends.
     pub fn charge(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;
         self.add(bytes)
     }
 
-    /// An error once the query is to stop.
+    /// Fails once the query is cancelled or has timed out.
     pub fn check(&self) -> Result<(), Error> {
         self.cancel.check().map_err(|e| Error::new(e.kind(), e.to_string()))
     }
 
-    /// For patterns: whether the query is to stop.
+    /// Returns a cancellation check for regex matchers.
     pub fn stopped(&self) -> Stopped {
         let cancel = self.cancel.clone();
         Arc::new(move || cancel.check().is_err())
     }
 
-    /// Gives back some of what was charged.
     pub fn release(&self, bytes: u64) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
         self.node.held.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Does `work` that asks for bytes before it takes them; they come back when it is done. The error is why it got none.
+    /// Runs `work` with a callback that charges bytes before they are allocated, and releases them afterwards. Fails if
+    /// a charge was rejected.
     pub fn lend<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
         let (lent, refused) = (Cell::new(0), Cell::new(None));
         let outcome = work(&|bytes| match self.charge(bytes as u64) {
@@ -149,10 +148,10 @@ impl QueryBudget {
         Err(Error::new(Kind::Limited, what))
     }
 
-    /// The query read what it had to: gives back everything but `bytes`, which its answer takes.
+    /// Sets the charge to `bytes`, typically the size of the result once reading is over.
     pub fn settle(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
-        // Added first: the total may be too high for a moment, and never wraps.
+        // Add first: the total may briefly be too high, but never wraps.
         self.node.held.fetch_add(bytes, Ordering::Relaxed);
         self.node.held.fetch_sub(before, Ordering::Relaxed);
         self.peak.fetch_max(bytes, Ordering::Relaxed);
@@ -163,42 +162,40 @@ impl QueryBudget {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Bytes that it may still take.
+    /// Bytes remaining under the query's own limit.
     pub fn left(&self) -> u64 {
         self.limit.saturating_sub(self.held())
     }
 
-    /// Most bytes held so far.
+    /// Peak number of bytes charged.
     pub fn peak(&self) -> u64 {
         self.peak.load(Ordering::Relaxed)
     }
 }
 
-/// Bytes charged at a time for many small things.
+/// Increment in which [`BatchedCharge`] charges the budget.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// Charges many small things to a budget without a shared counter for each; what was charged too much comes back at the
-/// end.
+/// Batches many small charges to avoid updating the shared counters for each. The surplus is released on drop.
 #[derive(Debug)]
 pub struct Steps<'a> {
     budget: &'a QueryBudget,
-    /// Charged and not used.
+    /// Bytes charged but not yet used.
     ahead: u64,
 }
 
 impl<'a> Steps<'a> {
-    /// Nothing is charged yet.
     pub fn new(budget: &'a QueryBudget) -> Self {
         Self { budget, ahead: 0 }
     }
 
-    /// As [`QueryBudget::charge`].
+    /// Batched form of [`QueryBudget::charge`].
     pub fn charge(&mut self, bytes: u64) -> Result<(), Error> {
         self.budget.check()?;
         if bytes > self.ahead {
             let missing = bytes - self.ahead;
             let step = missing.next_multiple_of(STEP_BYTES);
-            // Near the limit there may be room for what is needed, and none for a whole step.
+            // Near the limit the missing bytes may fit although a full increment does not.
             self.ahead += match self.budget.add(step) {
                 Ok(()) => step,
                 Err(_) => self.budget.add(missing).map(|()| missing)?,

@@ -1,11 +1,13 @@
-//! Has aggregations evaluated where the heads are, and merges what comes back.
+//! Pushes aggregations down to the nodes that hold the heads, and merges the partial results.
 //!
-//! *Invariants:* an answer is the same bit for bit, annotations included, as if everything had been evaluated here: whatever
-//! stands in the way of that, or fails, makes the query go on as if nobody had been asked, and that way decides about
-//! errors. Each shard is evaluated by one node. Whoever is asked is asked to stop once nobody waits. What comes is charged
-//! to the query before it is unpacked.
+//! *Invariants:*
+//! - The result, annotations included, is bit-identical to local evaluation. If that cannot be guaranteed, or anything
+//!   fails, the query falls back to local evaluation, which determines any error.
+//! - Each shard is evaluated by one node.
+//! - Remote evaluation is cancelled when the query stops waiting.
+//! - Received data is charged to the query before it is decompressed.
 //!
-//! *Not here:* evaluating for others (`query::evaluate`), which aggregations merge (`promql::plan`), merging them
+//! *Not here:* the serving side (`query::evaluate`), which aggregations merge (`promql::plan`), merging
 //! (`promql::exec`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,14 +35,14 @@ use crate::promql::plan::{Fragment, Op, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
 
-/// Asks a node.
+/// Sends an `Evaluate` request to a node.
 pub type AskEvaluate =
     Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
 
-/// What is asked of others.
+/// Requests the fragments of one query from other nodes.
 struct Asked<'a> {
     ask: &'a AskEvaluate,
-    /// Without the shards.
+    /// Template; the shard list is filled in per node.
     request: EvaluateRequest,
     shapes: Vec<Shape>,
     map: meta::ShardMap,
@@ -48,10 +50,11 @@ struct Asked<'a> {
 }
 
 impl Evaluator<'_> {
-    /// Evaluates a plan with the help of nodes that have shards which are not here; `None` where that is of no use.
+    /// Evaluates a plan with pushdown for shards that have no local replica. Returns `None` if pushdown does not apply
+    /// or fails.
     pub(super) fn in_parts(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
         let ask = self.source.leaf.evaluate.clone()?;
-        // Others answer for all of a shard or not at all.
+        // Remote nodes evaluate a shard completely or not at all.
         let is_whole = self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
         let fragments = if is_whole { Vec::new() } else { plan.fragments() };
         if fragments.is_empty() {
@@ -91,7 +94,7 @@ impl Evaluator<'_> {
                 Some(result)
             }
             Err(e) => {
-                tracing::debug!(error = %e, "evaluated as a whole");
+                tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
                 self.metrics.distributed(Distribution::Whole);
                 budget.settle(held);
                 None
@@ -125,7 +128,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// The shapes of fragments' cells.
+/// Returns the cell shape of each fragment.
 pub(super) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
     let shape = |f: &Fragment| match &plan.node(f.node).op {
         Op::Aggregate { op, .. } => Shape { op: *op, steps: plan.node(f.node).grid.len() },
@@ -134,7 +137,7 @@ pub(super) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
     fragments.iter().map(shape).collect()
 }
 
-/// Answers, each of which has all fragments in order, by fragment.
+/// Regroups responses by fragment. Each response holds all fragments in order.
 fn by_node(fragments: &[Fragment], answers: Vec<Vec<Partial>>) -> Partials {
     let mut all: Partials = fragments.iter().map(|f| (f.node, Vec::new())).collect();
     for answer in answers {
@@ -146,14 +149,15 @@ fn by_node(fragments: &[Fragment], answers: Vec<Vec<Partial>>) -> Partials {
 }
 
 impl Leaf {
-    /// The map of shards and those that have no replica here; `None` where all have, or where shards are no partitions.
+    /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
+    /// live.
     fn missing(&self, here: &Here) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
         let map = only_map(&self.meta.current())?;
         let missing: BTreeSet<ShardId> = map.ids().filter(|s| !here.has(meta::shard_group(map.epoch, *s))).collect();
         (!missing.is_empty()).then_some((map, missing))
     }
 
-    /// What others make of the shards that are missing here.
+    /// Fetches partial results for the `missing` shards, retrying on other nodes after a failure.
     async fn ask_others(&self, asked: &Asked<'_>, mut missing: BTreeSet<ShardId>) -> Result<Vec<Vec<Partial>>, Error> {
         let (mut answers, mut failed) = (Vec::new(), BTreeSet::new());
         while !missing.is_empty() {
@@ -168,7 +172,7 @@ impl Leaf {
                     }
                     Err(Refused::Everywhere(e)) => return Err(e),
                     Err(Refused::Elsewhere(e)) => {
-                        tracing::debug!(%node, error = %e, "no part of a query");
+                        tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");
                         failed.insert(node);
                         self.remote.avoid(node);
                     }
@@ -179,8 +183,8 @@ impl Leaf {
     }
 }
 
-/// Which node is asked for which shards: few nodes, and of those that have as many the one that is asked first for heads.
-/// One to be avoided is asked only for what no other has.
+/// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. An avoided node gets only the
+/// shards that no other node has.
 fn share(
     state: &meta::State,
     map: meta::ShardMap,
@@ -198,7 +202,7 @@ fn share(
             if preferred.is_empty() { others } else { preferred }
         };
         let has = |node: NodeId| left.iter().copied().filter(move |shard| nodes_of(*shard).contains(&node));
-        // Reversed: of equal ones the last is taken.
+        // Reversed because `max_by_key` returns the last of equal elements.
         let Some(node) = nodes_of(first).into_iter().rev().max_by_key(|node| has(*node).count()) else {
             return Err(Error::new(Kind::Unavailable, format!("no node evaluates shard {}", first.0)));
         };
@@ -210,7 +214,7 @@ fn share(
 }
 
 impl Asked<'_> {
-    /// What a node makes of some shards.
+    /// Fetches one node's partial results for `shards`.
     async fn ask(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, Refused> {
         let of = shards.iter().map(|shard| shard.0).collect();
         let mut pieces = (self.ask)(node, EvaluateRequest { of, ..self.request.clone() });
@@ -233,7 +237,7 @@ impl Asked<'_> {
         Ok(partials)
     }
 
-    /// That all cells are of shards that were asked for.
+    /// Checks that all cells belong to requested shards.
     fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
         for (partial, shape) in partials.iter().zip(&self.shapes) {
             let asked = |partition: u32| match shape.op.depends_on_order() {
@@ -241,7 +245,7 @@ impl Asked<'_> {
                 false => partition == 0,
             };
             if let Some(row) = partial.rows.iter().find(|row| !asked(row.partition)) {
-                return Err(format!("shard {} was not asked for", row.partition));
+                return Err(format!("shard {} was not requested", row.partition));
             }
         }
         Ok(())
@@ -251,11 +255,11 @@ impl Asked<'_> {
 fn unreadable(node: NodeId, e: &dyn std::fmt::Display) -> Refused {
     Refused::Everywhere(Error::new(
         Kind::Corrupt,
-        format!("node {node} sent a part of a query that cannot be read: {e}"),
+        format!("node {node} sent a partial result that cannot be read: {e}"),
     ))
 }
 
-/// What a failure says about asking others.
+/// Classifies a failure by whether another node is worth trying.
 fn refused(node: NodeId, failure: &Failure) -> Refused {
     let error = Error::new(Kind::Unavailable, format!("node {node}: {}", failure.message));
     match failure.kind() {
@@ -271,7 +275,7 @@ mod tests {
     use crate::model::Epoch;
     use crate::raft::ReplicaId;
 
-    /// Shards by the nodes that have them.
+    /// Builds a meta state; `placed` lists the nodes of each shard.
     fn state(placed: &[&[u64]]) -> (meta::State, ShardMap) {
         let map = ShardMap { epoch: Epoch(1), shards: placed.len() as u32 };
         let mut state = meta::State { epochs: vec![map], ..meta::State::default() };

@@ -1,11 +1,12 @@
-//! Evaluates aggregations for other nodes, with the series of shards that have a replica here.
+//! Evaluates query fragments for other nodes, over shards that have a local replica.
 //!
-//! *Invariants:* it is the same engine over the same heads and blocks as for this node's own queries, and what it holds
-//! counts for them. Everything acknowledged before it was asked is seen: replicas wait for a read index. It asks no other
-//! node, so that no two nodes wait for each other. Whoever waits hears from it at least every [`SIGN_OF_LIFE`]; dropping
-//! the stream ends the evaluation.
+//! *Invariants:*
+//! - Fragments use the same engine, heads, blocks and node budget as local queries.
+//! - Replicas wait for a read index, so every write acknowledged before the request is visible.
+//! - A fragment reads no data from other nodes, so two nodes never wait for each other.
+//! - The caller receives a message at least every [`KEEPALIVE_INTERVAL`]; dropping the stream cancels the evaluation.
 //!
-//! *Not here:* asking (`query::distribute`), the connection (`api::grpc`).
+//! *Not here:* the client side (`query::distribute`), the connection (`api::grpc`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,10 +35,10 @@ use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest};
 
-/// Longest silence while a part is evaluated.
+/// Interval between empty messages while a fragment is being evaluated.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
-/// What goes over the wire, and what is held until it went.
+/// Encoded partial results, which stay charged until they are sent.
 type Answer = Done<Vec<Vec<u8>>>;
 
 enum Serving {
@@ -47,7 +48,7 @@ enum Serving {
 }
 
 impl Queries {
-    /// What another node asks for; the last piece may be a failure.
+    /// Serves another node's `Evaluate` request. The last message may carry a failure.
     pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluatePiece> {
         let own = Arc::clone(self);
         let work = async move { own.partials(request).await }.boxed();
@@ -86,7 +87,7 @@ async fn serve(state: Serving) -> Option<(EvaluatePiece, Serving)> {
     Some((EvaluatePiece { data, raw_bytes, failure: None }, Serving::Sending(pieces, active)))
 }
 
-/// A request, looked at.
+/// A validated `EvaluateRequest`.
 struct Asked {
     tenant: TenantId,
     text: String,
@@ -102,7 +103,7 @@ impl Asked {
     fn of(request: EvaluateRequest, own: Limits) -> Result<Self, Error> {
         let invalid = |what: String| Error::new(Kind::Invalid, what);
         if request.version != partial::VERSION {
-            let what = format!("parts of queries are of version {} there, {} here", request.version, partial::VERSION);
+            let what = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
             return Err(Error::new(Kind::Unavailable, what));
         }
         let tenant = TenantId::new(&request.tenant).map_err(invalid)?;
@@ -135,7 +136,7 @@ impl Asked {
         Ok(Self { tenant, text, grid, language, options, nodes: request.nodes, map, of: request.of })
     }
 
-    /// The bytes of all that was asked for.
+    /// Evaluates the requested fragments and encodes their partial results.
     fn pieces(
         &self,
         engine: &Engine,
@@ -161,14 +162,14 @@ impl Asked {
             s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
             s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
         });
-        // They are there twice when they are written.
+        // Encoding holds the rows in memory twice.
         let bytes =
             partials.iter().zip(shapes(&plan, &fragments)).flat_map(|(p, of)| p.rows.iter().map(move |r| r.bytes(of)));
         active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
-        partial::pieces(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation does not merge"))
+        partial::pieces(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
     }
 
-    /// The plan, and the fragments that are wanted.
+    /// Plans the query and finds the requested fragments.
     fn plan(&self, engine: &Engine, active: &Active) -> Result<(Plan, Vec<Fragment>), Error> {
         let invalid = |e: &dyn std::fmt::Display| Error::new(Kind::Invalid, e.to_string());
         let most = self.options.limits.max_bytes / TREE_SHARE;
@@ -184,7 +185,7 @@ impl Asked {
     }
 }
 
-/// Asks nodes through their connections.
+/// Returns an [`EvaluateRpc`] that uses the peer connections.
 pub fn evaluate_through(peers: Peers) -> AskEvaluate {
     Arc::new(move |node, request| {
         let client = peers.client(node);

@@ -1,8 +1,9 @@
-//! Samples of several tenants as one source, for the rules of operators (`source_tenants`).
+//! Reads several tenants as one source, for operator rules with `source_tenants`.
 //!
-//! *Invariants:* each series says in `__tenant_id__` whose it is, and matchers may ask for that. If one tenant cannot be read nothing is.
+//! *Invariants:* each series carries its tenant in `__tenant_id__`, which matchers may filter on. If one tenant cannot
+//! be read, the selection fails.
 //!
-//! *Not here:* who may read several tenants (`alerting::source`).
+//! *Not here:* permission to read several tenants (`alerting::source`).
 
 use super::budget::QueryBudget;
 use super::heads::Here;
@@ -11,11 +12,11 @@ use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
 
-/// What a series calls a label that it has under the name of [`TENANT_LABEL`].
+/// A series' own [`TENANT_LABEL`] is renamed to this.
 const ORIGINAL_LABEL: &str = "original___tenant_id__";
 
 impl Leaf {
-    /// Series of several tenants that match.
+    /// Selects the matching series of several tenants.
     pub(super) async fn select_of(
         &self,
         here: &Here,
@@ -44,6 +45,6 @@ fn labelled(series: SelectedSeries, tenant: &TenantId) -> SelectedSeries {
         labels.set(ORIGINAL_LABEL, before);
     }
     labels.set(TENANT_LABEL, tenant.as_str());
-    // Places and batches of one tenant say nothing of those of another.
+    // Positions and batch numbers are not comparable across tenants.
     SelectedSeries { labels: labels.build(), place: 0, batch: 0, ..series }
 }

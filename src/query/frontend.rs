@@ -1,9 +1,20 @@
-//! Queries as clients ask them: parse, plan, fetch, evaluate, within time and memory.
+//! Entry point for PromQL queries: parse, plan, fetch and evaluate within time and memory limits.
 //!
-//! *Invariants:* a query that is no PromQL never waits for a place, unless it is so large that even reading it is work.
-//! Evaluation runs on a blocking thread, so a heavy query never holds up writes. Tree and plan count for the budget.
+//! *Terms:*
+//! - *permit*: the right to run one of the `max_concurrency` concurrent jobs.
+//! - *scope*: the time range and series count that the tenant's limits allow.
 //!
-//! *Not here:* places, time limits, what is counted (`query::job`), HTTP (`api::http::query`), where samples come from
+//! *Flow:*
+//! 1. Clip the steps to the scope, and parse the query if it is small.
+//! 2. Wait for a permit and move to a blocking thread.
+//! 3. Take settled steps from the results cache; plan, fetch and evaluate the rest.
+//! 4. Shrink the memory charge to the size of the result.
+//!
+//! *Invariants:* invalid PromQL is rejected without waiting for a permit, unless parsing it is itself expensive.
+//! Evaluation runs on a blocking thread, so a heavy query never delays writes. The AST and plan are charged to the
+//! budget.
+//!
+//! *Not here:* permits, timeouts and accounting (`query::job`), HTTP (`api::http::query`), reading samples
 //! (`query::leaf`).
 
 use std::sync::Arc;
@@ -35,93 +46,83 @@ use crate::promql::plan::PlanNode;
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseError, ParseOptions, parse_within};
 
-/// Longest text that is read before it has a place, bytes, and most regular expressions in it.
+/// Maximum bytes and regular expressions of a query that is parsed before it has a permit.
 const AT_ONCE: (usize, usize) = (16 << 10, 8);
 
-/// Largest tree that is kept while a query waits for a place.
+/// Largest AST that is kept while a query waits for a permit.
 const WAITING_BYTES: usize = 1 << 20;
 
-/// Share of `query.max_bytes` that a tree may take while it is made.
+/// Parsing may use `query.max_bytes` divided by this.
 pub(super) const TREE_SHARE: usize = 2;
 
-/// What planning takes at most for a node of the tree: a copy, and a node in a list that may just be growing.
+/// Worst-case planning memory per AST node: a copy of it, plus a plan node in a `Vec` that may be reallocating.
 pub(super) const PLAN_BYTES: usize = size_of::<Node>() + 3 * size_of::<PlanNode>();
 use crate::store::counted::counting;
 
-/// Settings of queries.
 #[derive(Debug, Clone, Copy)]
 pub struct QueryOptions {
-    /// Longest a query may run.
     pub timeout: Duration,
     /// How far back an instant selector looks, milliseconds.
     pub lookback_ms: i64,
-    /// Queries at the same time.
+    /// Maximum number of running queries.
     pub concurrency: usize,
-    /// Queries that wait for that.
+    /// Maximum number of queued queries.
     pub queue: usize,
-    /// Threads that compute for queries; what is beyond the first helps whoever has most to do.
+    /// Threads for evaluation. All but the first are helpers shared by the busiest queries.
     pub threads: usize,
-    /// What one query may hold.
+    /// Per-query sample and memory limits.
     pub limits: Limits,
-    /// Parts of the language that are switched on.
+    /// Enabled PromQL features.
     pub features: Features,
-    /// What finished steps of range queries may take, bytes; 0 keeps none.
+    /// Capacity of the results cache; 0 disables it.
     pub results_cache_bytes: usize,
 }
 
-/// A query.
 #[derive(Debug, Clone)]
 pub struct QueryRequest {
-    /// Who asks.
     pub tenant: TenantId,
-    /// Whose samples are read, if not those of the one who asks.
+    /// Tenants to read instead of `tenant`, if not empty.
     pub sources: Vec<TenantId>,
-    /// PromQL.
     pub text: String,
-    /// One moment or many.
     pub times: Times,
-    /// Less time than the node allows.
+    /// Shortens the node's query timeout.
     pub timeout: Option<Duration>,
-    /// Another lookback, milliseconds.
+    /// Overrides the node's lookback.
     pub lookback_ms: Option<i64>,
     /// Count samples per step.
     pub count_samples: bool,
-    /// Neither take steps from the results cache nor put any there.
+    /// Neither read nor fill the results cache.
     pub no_cache: bool,
-    /// Answer without what cannot be read now, and say so, in place of an error.
+    /// Skip unavailable data with a warning instead of failing.
     pub partial: bool,
 }
 
 impl QueryRequest {
-    /// A query of a rule: whole, and of samples as they are now.
+    /// Builds the request for a rule: no partial response and no results cache.
     pub fn of_rule(tenant: TenantId, sources: Vec<TenantId>, text: String, times: Times) -> Self {
         let (timeout, lookback_ms, count_samples) = (None, None, false);
         Self { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache: true, partial: false }
     }
 }
 
-/// An answer and what it cost: its bytes are held until this is dropped.
+/// A query's result and cost. Its memory stays charged until this is dropped.
 #[derive(Debug)]
 pub struct Answered {
-    /// Value, annotations, samples.
     pub result: QueryResult,
-    /// The query, into whose text positions of annotations point, and what it took.
+    /// Holds the cost, and the query text that annotation positions refer to.
     pub active: Arc<Active>,
 }
 
-/// Why a query was not answered.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// It is not PromQL.
     #[error("{0}")]
     Parse(#[from] ParseError),
-    /// A range query must be of a scalar or an instant vector.
+    /// A range query must yield a scalar or an instant vector.
     #[error("invalid expression type \"{0}\" for range query, must be Scalar or instant Vector")]
     RangeType(&'static str),
-    /// It failed while it was evaluated.
     #[error("{0}")]
     Eval(#[from] EvalError),
-    /// The thread that evaluated it is gone.
+    /// The evaluation thread panicked or was shut down.
     #[error("query evaluation stopped unexpectedly")]
     Lost,
 }
@@ -147,7 +148,7 @@ impl HasKind for QueryError {
     }
 }
 
-/// Which parts of the language are on.
+/// Maps feature flags to parser options.
 pub fn parse_options(features: Features) -> ParseOptions {
     ParseOptions {
         experimental_functions: features.has(Feature::ExperimentalFunctions),
@@ -157,13 +158,12 @@ pub fn parse_options(features: Features) -> ParseOptions {
     }
 }
 
-/// Answers queries.
+/// Runs all queries and look-ups of a node.
 pub struct Queries {
-    /// Where samples come from.
     pub leaf: Arc<Leaf>,
     pub(super) options: QueryOptions,
     pub(super) places: Arc<Places>,
-    /// Places of parts of other nodes' queries.
+    /// Separate permits for fragments of other nodes' queries.
     pub(super) fragments: Arc<Places>,
     pub(super) node: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
@@ -174,12 +174,12 @@ pub struct Queries {
     results: Option<Arc<ResultsCache>>,
 }
 
-/// How long queries that were told to end may take, and how often is looked.
+/// How long shutdown waits for cancelled queries, and how often it polls.
 const END: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(10);
 
 impl Queries {
-    /// Ends all queries and waits until their threads are done: those that outlive the runtime would panic.
+    /// Cancels all queries and waits for their threads, which would panic if they outlived the runtime.
     pub async fn end(&self) {
         let deadline = self.clock.monotonic() + END;
         loop {
@@ -193,9 +193,7 @@ impl Queries {
         }
     }
 
-    /// Queries over what this node holds.
-    ///
-    /// `node` bounds what all of them hold together, and with them whatever else it was given to.
+    /// `node` limits the total memory of all queries and of any other user of that budget.
     pub fn new(
         leaf: Arc<Leaf>,
         node: Arc<NodeBudget>,
@@ -203,7 +201,7 @@ impl Queries {
         clock: Arc<dyn Clock>,
         metrics: Metrics,
     ) -> Self {
-        // Parts of queries are as few as the nodes that ask for them let begin.
+        // The fragment queue is unbounded: the requesting nodes already limit their own concurrency.
         let [places, fragments] = [options.queue, usize::MAX].map(|queue| Places::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
         let active = ActiveQueries::new(clock.now_ms());
@@ -213,32 +211,28 @@ impl Queries {
         Self { leaf, options, places, fragments, node, helpers, active, clock, metrics, slow, results }
     }
 
-    /// Queries that are not over.
     pub fn active(&self) -> &ActiveQueries {
         &self.active
     }
 
-    /// How they are answered.
     pub fn options(&self) -> &QueryOptions {
         &self.options
     }
 
-    /// Now, milliseconds.
     pub fn now_ms(&self) -> i64 {
         self.clock.now_ms()
     }
 
-    /// Now, on the clock of [`Active::since`].
+    /// Current time on the clock of [`ActiveQuery::since`].
     pub fn monotonic(&self) -> Duration {
         self.clock.monotonic()
     }
 
-    /// Which parts of the language are on.
     pub fn parse_options(&self) -> ParseOptions {
         parse_options(self.options.features)
     }
 
-    /// Answers a query.
+    /// Runs an instant or range query.
     pub async fn run(&self, request: QueryRequest) -> Result<Answered, QueryError> {
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
             request;
@@ -252,10 +246,10 @@ impl Queries {
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
         let engine = self.engine(lookback_ms, count_samples);
         let wishes = Wishes { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
-        // A text so long that it is read later is not one that comes again and again.
+        // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
         let asked = ast.as_ref().and_then(|ast| self.asked(&tenant, ast, &engine, times, wishes));
         let through = self.results.clone().zip(asked);
-        // While it waits for a place it holds little: a large tree is made again.
+        // Queued queries must hold little memory: drop a large AST and parse it again later.
         ast = ast.filter(|ast| ast.heap_bytes() <= WAITING_BYTES);
         let job = Job { tenant, kind, text, times: Some(times) };
         let lap = Lap::new(&self.clock);
@@ -287,7 +281,8 @@ impl Queries {
         self.job(job, timeout, work).await.map(|Done { value: result, active }| Answered { result, active })
     }
 
-    /// The steps that the limits of a tenant let it see, and whether they hide all of them: the results cache may know those.
+    /// Drops the steps hidden by the tenant's limits. If all are hidden, returns them unchanged with `true`: the caller
+    /// must bypass the results cache, which may still hold them.
     fn permitted(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
         let Times::Range(grid) = times else { return Ok((times, false)) };
         let limits = self.leaf.config.limits_of(tenant);
@@ -301,7 +296,7 @@ impl Queries {
         Ok((Times::Range(StepGrid { start, ..grid }), false))
     }
 
-    /// What evaluates a query that may look back and count in its own way.
+    /// Builds an engine with a request's lookback and sample counting.
     pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool) -> Engine {
         let on = |feature| self.options.features.has(feature);
         Engine::new(EngineOptions {
@@ -316,7 +311,7 @@ impl Queries {
         .with_helpers(Arc::clone(&self.helpers))
     }
 
-    /// What to ask the results cache, if there is one and it can help.
+    /// Builds the results cache request; `None` if the cache is disabled or must be bypassed.
     fn asked(&self, tenant: &TenantId, ast: &Ast, engine: &Engine, times: Times, wishes: Wishes) -> Option<Asked> {
         self.results.as_ref()?;
         let Times::Range(grid) = times else { return None };
@@ -337,7 +332,7 @@ impl Queries {
     }
 }
 
-/// What a request says besides the query.
+/// Request options that affect caching.
 #[derive(Clone, Copy)]
 struct Wishes {
     lookback: i64,
@@ -345,10 +340,10 @@ struct Wishes {
     no_cache: bool,
 }
 
-/// Evaluates a query, or parts of its range one after another.
+/// Evaluates a query, or several sub-ranges of it in sequence.
 pub(super) struct Evaluator<'a> {
     pub(super) engine: Engine,
-    /// How its text was read.
+    /// Options the query was parsed with.
     pub(super) language: ParseOptions,
     pub(super) ast: Arc<Ast>,
     pub(super) source: TenantSource,
@@ -385,7 +380,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// An error if a query may not span the time from `start` to `end`.
+/// Fails if the range exceeds `max_total_query_length`.
 pub(super) fn check_length(limits: &config::Limits, start: i64, end: i64) -> Result<(), Error> {
     let (length, most) = (end.saturating_sub(start), limits.max_total_query_length.as_millis() as i64);
     if most == 0 || length <= most {
@@ -411,7 +406,7 @@ pub(super) fn charge(budget: &QueryBudget, bytes: usize) -> Result<(), QueryErro
     budget.charge(bytes as u64).map_err(|e| EvalError::Bytes(e).into())
 }
 
-/// Does something that takes up to `bytes` while it is done.
+/// Runs `work` with `bytes` charged for its duration.
 pub(super) fn within<T>(
     budget: &QueryBudget,
     bytes: usize,
@@ -423,16 +418,15 @@ pub(super) fn within<T>(
     outcome
 }
 
-/// A clock and when the current stage began.
+/// Times the stages of a query: a clock and the start of the current stage.
 pub(super) struct Lap(Arc<dyn Clock>, Duration);
 
 impl Lap {
-    /// Nothing was timed yet.
     pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
         Self(Arc::clone(clock), Duration::ZERO)
     }
 
-    /// How long the stage took; the next one begins.
+    /// Returns the duration of the current stage and starts the next.
     pub(super) fn next(&mut self) -> Duration {
         let now = self.0.monotonic();
         now.saturating_sub(std::mem::replace(&mut self.1, now))

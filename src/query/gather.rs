@@ -1,8 +1,8 @@
-//! What heads and blocks hold of the series of one selection, series by series.
+//! Groups the head and block data of one selection by series.
 //!
-//! *Invariants:* a label set appears once, with all its pieces; series are handed out sorted by labels.
+//! *Invariants:* each label set appears once, with all its sample runs. Series are returned sorted by labels.
 //!
-//! *Not here:* which heads and blocks are read (`query::leaf`), which sample wins a clash (`query::merge`).
+//! *Not here:* which heads and blocks are read (`query::leaf`), resolving duplicate timestamps (`query::merge`).
 
 use std::collections::HashMap;
 
@@ -15,38 +15,37 @@ use crate::head::HeadSeries;
 use crate::model::{Columns, Labels};
 use crate::promql::source::{SampleCursor, SelectedSeries};
 
-/// What a series of one piece takes here besides what its piece holds, at most: it stands in a list, then in another.
+/// Worst-case overhead of a series with one run, excluding the run's data: an entry in each of two lists.
 pub const SERIES_BYTES: usize =
     2 * (size_of::<(Labels, Vec<Piece>)>() + size_of::<SelectedSeries>()) + size_of::<Piece>();
 
-/// Batches of one block have that many numbers, in bits.
+/// Low bits of a batch number that identify the batch within its block.
 const BLOCK_SHIFT: u32 = 20;
 
-/// Series and their pieces so far.
+/// Accumulates series and their sample runs.
 #[derive(Default)]
 pub struct Gathered {
     series: Vec<Found>,
-    /// The epoch whose heads came first.
+    /// Epoch of the first head added.
     epoch: Option<u64>,
-    /// Where a label set stands in `series`; made when one may come again.
+    /// Index into `series` by label set, built only once duplicates become possible.
     places: Option<HashMap<Labels, usize>>,
-    /// Blocks added.
+    /// Number of blocks added.
     blocks: u32,
 }
 
-/// One series.
 struct Found {
     labels: Labels,
     pieces: Vec<Piece>,
-    /// What it is decoded with, in the first of its blocks.
+    /// Decode batch of the series in its first block.
     batch: u32,
 }
 
 impl Gathered {
-    /// Adds what the head of a shard holds, before any block.
+    /// Adds the series of a shard's head. All heads must be added before any block.
     pub fn add_head(&mut self, epoch: u64, found: Vec<HeadSeries>) {
         let pieces = found.into_iter().map(|one| {
-            // What is in a head was committed after everything of its shard that is in a block.
+            // Head samples were committed after all of the shard's samples in blocks.
             let (labels, rank, range) = (one.labels.clone(), (epoch, IN_HEAD), one.bounds());
             (labels, Piece { rank, range, cursor: Box::new(FromHead(one.into_cursor())) })
         });
@@ -58,7 +57,7 @@ impl Gathered {
         }
     }
 
-    /// What is known of a series so far.
+    /// Returns the entry for `labels`, creating it if needed.
     fn found(&mut self, labels: &Labels) -> &mut Found {
         let series = &mut self.series;
         let places = self
@@ -71,14 +70,13 @@ impl Gathered {
         &mut series[place]
     }
 
-    /// Adds what a block holds.
     pub fn add_block(&mut self, rank: Rank, found: Vec<PackedSeries>) {
         self.blocks += 1;
         let blocks = self.blocks;
         for one in found {
             let found = self.found(&one.labels);
             if found.batch == 0 {
-                // Which one is all that matters; those of different blocks differ, as far as there are numbers.
+                // Only identity matters. Batches of different blocks get different numbers until the counter wraps.
                 found.batch = (blocks << BLOCK_SHIFT).wrapping_add(one.batch() as u32).max(1);
             }
             let piece = Piece { rank, range: one.span, cursor: Box::new(FromBlock(Some(one))) };
@@ -86,7 +84,7 @@ impl Gathered {
         }
     }
 
-    /// All series, each with one cursor over its pieces, and of the partition that `partition` says.
+    /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
         let merged = |found: Found| SelectedSeries {
             partition: partition(&found.labels),
@@ -102,19 +100,19 @@ impl Gathered {
     }
 }
 
-/// Numbers series as blocks order them, also where no block takes part: sums must not change their last bit with a flush
-/// or with the length of the range.
+/// Numbers series in block order, even if no block is read: the last bit of a sum must not depend on flushes or on the
+/// length of the range.
 fn number_places(series: &mut [SelectedSeries]) {
     let keys: Vec<order::Key<'_>> = series.iter().map(|s| order::Key::new(&s.labels)).collect();
     let mut by_place: Vec<u32> = (0..series.len() as u32).collect();
-    // In order of labels they come in long runs that a merging sort finds: half the time, 0.5 µs a series.
+    // Label order leaves long sorted runs, which the stable sort exploits: half the time, 0.5 µs per series.
     by_place.sort_by(|a, b| keys[*a as usize].cmp(&keys[*b as usize]));
     for (place, at) in (0u32..).zip(by_place) {
         series[at as usize].place = place;
     }
 }
 
-/// A head's cursor, with its errors in the engine's words.
+/// Adapts a head cursor to the engine's error type.
 struct FromHead(ChunkCursor);
 
 impl SampleCursor for FromHead {
@@ -127,7 +125,7 @@ impl SampleCursor for FromHead {
     }
 }
 
-/// Samples of a block, decoded all at once when they are asked for.
+/// A series' samples in one block, all decoded on the first read.
 struct FromBlock(Option<PackedSeries>);
 
 impl SampleCursor for FromBlock {

@@ -1,10 +1,21 @@
-//! The heads of all shards: those of this node, and parts of those that no replica here has.
+//! Reads the heads of all shards: local replicas directly, the others as parts fetched from remote nodes.
 //!
-//! *Invariants:* a part is a head, and answers what it was asked for as the whole one would: where a shard is cannot
-//! change a result. Heads are looked at in order of their groups, whichever comes first. Every head is at least as new as
-//! what was acknowledged when the query began: those here waited for a read index then, the others before they were cut.
+//! *Terms:*
+//! - *barrier*: waiting until local replicas have applied every write acknowledged before the query.
+//! - *part*: the subset of a remote head that one request needs, decoded into a `Head`.
 //!
-//! *Not here:* the blocks that hold the rest (`query::leaf`), getting parts (`query::remote`).
+//! *Flow:*
+//! 1. The barrier determines which local replicas are usable.
+//! 2. Parts of the remaining shards are fetched, and all heads are visited.
+//! 3. The table is read at a version that includes everything those heads have flushed.
+//!
+//! *Invariants:*
+//! - For its request a part behaves like the full head, so shard placement cannot change a result.
+//! - Heads are visited in group order, regardless of arrival order.
+//! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
+//!   barrier, remote ones before extracting a part.
+//!
+//! *Not here:* reading blocks (`query::leaf`), fetching parts (`query::remote`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,23 +38,23 @@ use crate::raft::{Group, GroupId, Standings};
 use crate::store::catalog::horizon::Horizon;
 use crate::store::catalog::snapshot::{Block, TableSnapshot};
 
-/// How long meta may be behind what a shard says of it.
+/// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_PATIENCE: Duration = Duration::from_secs(5);
 
 /// Resolution that queries read.
 const RAW: &str = "raw";
 
-/// What a query knows of a tenant's table.
+/// A query's view of a tenant's table.
 enum Table {
-    /// There is none.
+    /// The tenant has no table.
     None,
-    /// Up to when it holds samples, and no more was wanted.
+    /// Only the horizon, which was sufficient.
     Known(Horizon),
-    /// All of it.
+    /// The full catalog snapshot.
     Read(Arc<TableSnapshot>),
 }
 
-/// What heads are asked for.
+/// Describes the data to read from each head.
 #[derive(Clone, Copy)]
 pub(super) struct Ask<'a> {
     pub(super) tenant: &'a TenantId,
@@ -53,30 +64,29 @@ pub(super) struct Ask<'a> {
 }
 
 impl<'a> Ask<'a> {
-    /// For something that has neither matchers nor a range.
+    /// Builds a query with no matchers and an unbounded range.
     pub(super) fn all(tenant: &'a TenantId, want: Want<'a>) -> Self {
         Self { tenant, want, matchers: &[], range: TimeRange::all() }
     }
 }
 
-/// A shard's part of a read.
+/// The result of reading one shard's head.
 pub(super) struct HeadRead<T> {
     pub(super) group: GroupId,
     pub(super) flushed: u64,
     pub(super) table_version: Option<u64>,
-    /// Whether the shard takes no samples any more.
+    /// Whether the shard has stopped accepting writes.
     sealed: bool,
     pub(super) found: T,
 }
 
 impl<T> HeadRead<T> {
-    /// The shard's epoch.
     pub(super) fn epoch(&self) -> u64 {
         shard_of_group(self.group).map_or(0, |(epoch, _)| epoch.0)
     }
 }
 
-/// The state of a shard of this node, which is read under its lock.
+/// Read lock on the state of a local shard.
 pub(super) struct Locked<'a>(pub(super) RwLockReadGuard<'a, ShardState>);
 
 impl SharedHead for Locked<'_> {
@@ -91,27 +101,27 @@ impl SharedHead for Locked<'_> {
 
 /// Replicas of this node that have applied everything acknowledged before the query began.
 pub(super) struct Here {
-    /// By group.
+    /// Sorted by group id.
     shards: Vec<Arc<Shard>>,
-    /// Whether this node knows everything meta decided before.
+    /// Whether this node has applied everything meta committed before the query began.
     current: bool,
-    /// Where not all series are wanted.
+    /// Restricts the read to these partitions.
     pub(super) only: Option<Partitions>,
-    /// Where a partial answer was asked for.
+    /// Set if the client allows a partial response.
     pub(super) gaps: Option<Arc<Gaps>>,
 }
 
-/// What a partial answer lacks, and why.
+/// Warnings about the data missing from a partial response.
 #[derive(Default)]
 pub(super) struct Gaps(Mutex<BTreeSet<String>>);
 
 impl Here {
-    /// Whether a replica of a group is here.
+    /// Whether the group has a usable local replica.
     pub(super) fn has(&self, group: GroupId) -> bool {
         self.shards.binary_search_by_key(&group, |shard| shard.group.id()).is_ok()
     }
 
-    /// For series of some partitions; `None` where not all of them are here.
+    /// Restricts reads to some partitions; `None` unless all of them are local.
     pub(super) fn restricted(&self, only: Partitions) -> Option<Self> {
         let all_here = only.shards().all(|shard| self.has(only.group(shard)));
         let is_wanted = |(epoch, shard)| epoch == only.map.epoch && only.has(shard);
@@ -120,43 +130,43 @@ impl Here {
         all_here.then_some(Self { shards, current: self.current, only: Some(only), gaps: None })
     }
 
-    /// For an answer that may lack something.
+    /// Allows a partial response if `gaps` is set.
     pub(super) fn with_gaps(self, gaps: Option<Arc<Gaps>>) -> Self {
         Self { gaps, ..self }
     }
 
-    /// Whether the answer may lack what cannot be read now; if so it will say that.
+    /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
     pub(super) fn does_without(&self, e: &Error) -> bool {
         let Some(gaps) = self.gaps.as_ref().filter(|_| e.kind == Kind::Unavailable) else { return false };
         gaps.0.lock().insert(format!("partial answer: {}", e.message));
         true
     }
 
-    /// What the answer lacks so far.
+    /// Warnings for the data skipped so far.
     pub(super) fn warnings(&self) -> Vec<String> {
         self.gaps.as_ref().map_or_else(Vec::new, |gaps| gaps.0.lock().iter().cloned().collect())
     }
 }
 
 impl Leaf {
-    /// Waits until this node has applied everything acknowledged before now, and knows all shards. A replica that does not
-    /// get to know what that is counts as absent: another node may have a better one.
+    /// Waits until this node has applied all acknowledged writes and has the current shard map. A replica that cannot
+    /// get a read index is treated as absent, so its shard is read from another node.
     pub(super) async fn barrier(&self) -> Here {
         self.remote.while_watched(self.ready_shards()).await
     }
 
     async fn ready_shards(&self) -> Here {
-        // One that still catches up would be waited for.
+        // Skip learners: the query would have to wait for them to catch up.
         let mut shards = Vec::clone(&self.shards.all());
         shards.retain(|shard| shard.group.votes());
         let recent = self.recent.as_ref();
         let meta = recent.and_then(meta::Recent::group);
         let groups: Vec<&Group> = shards.iter().map(|shard| &shard.group).chain(meta).collect();
         let standings = Standings::ask(&groups).await;
-        // A newer epoch has shards that are not looked at otherwise.
+        // Catch up with meta, or the shards of a newer epoch would be missed.
         let current = OptionFuture::from(recent.map(|recent| recent.catch_up(&standings))).await;
         let state = self.meta.current();
-        // The other replicas of one that is over may be gone, and would be waited for.
+        // Skip retired shards: their other replicas may be gone, and the read index would stall.
         shards.retain(|shard| !has_retired(&state, shard));
         let standings = &standings;
         let (mut ready, behind): (Vec<_>, Vec<_>) =
@@ -165,7 +175,7 @@ impl Leaf {
             let index = async { shard.group.read_index_by(standings).await.map_err(storage) };
             let found = self.remote.unless_lost(&[shard.group.id()], index).await;
             let absent =
-                |e| tracing::debug!(group = %shard.group.id(), error = %e, "no read index, asking other replicas");
+                |e| tracing::debug!(group = %shard.group.id(), error = %e, "no read index, trying other replicas");
             found.map_err(absent).is_ok().then_some(shard)
         }));
         ready.extend(caught_up.await.into_iter().flatten());
@@ -173,7 +183,8 @@ impl Leaf {
         Here { shards: ready, current: current == Some(true), only: None, gaps: None }
     }
 
-    /// Looks at all heads with `from_head`, which gets the matchers that are still to be fulfilled.
+    /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
+    /// filtered).
     pub(super) async fn read_heads<T>(
         &self,
         here: &Here,
@@ -183,8 +194,8 @@ impl Leaf {
     ) -> Result<Vec<HeadRead<T>>, Error> {
         let state = self.meta.current();
         if state.epochs.is_empty() {
-            // There are shards, or there would be no cluster: it is not true that nothing is stored.
-            return Err(Error::new(Kind::Unavailable, "this node does not know the cluster's shards yet"));
+            // Every cluster has shards, so an empty result would be wrong.
+            return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
         let elsewhere = match here.only {
             Some(_) => Vec::new(),
@@ -196,7 +207,7 @@ impl Leaf {
             false => Box::pin(self.remote.parts(elsewhere, ask, budget, &self.meta, may_lack)).await?,
         };
         let mut parts = parts.into_iter().peekable();
-        // A part's memory comes back as soon as it was looked at.
+        // Each part's memory is released as soon as it has been visited.
         let of_part = |part: Part<'_>, from_head: &mut dyn FnMut(&mut HeadReader<'_>, &[Matcher]) -> T| HeadRead {
             group: part.group,
             flushed: part.flushed,
@@ -212,7 +223,7 @@ impl Leaf {
             }
             let mut locked = Locked(shard.state.read());
             let in_head = from_head(&mut HeadReader::new(&mut locked, ask.tenant), ask.matchers);
-            // The ledger as it is now: what left the head meanwhile is in the table by this word.
+            // Read the ledger after the head, so that its table version covers anything flushed during the read.
             let ledger = &locked.0.ledger;
             found.push(HeadRead {
                 group,
@@ -223,10 +234,10 @@ impl Leaf {
             });
         }
         found.extend(parts.map(|part| of_part(part, &mut from_head)));
-        // Series go on in a later epoch only when their shard of this one is sealed.
+        // A sealed shard in the newest known epoch means that its series continue in a later one.
         let newest = state.shard_map.epoch.0;
         if !here.current && found.iter().any(|head| head.sealed && head.epoch() == newest) {
-            let what = "this node does not know the cluster's newest shards, and meta does not answer";
+            let what = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
             let unknown = Error::new(Kind::Unavailable, what);
             if !here.does_without(&unknown) {
                 return Err(unknown);
@@ -235,8 +246,8 @@ impl Leaf {
         Ok(found)
     }
 
-    /// The blocks of a tenant that may hold samples in `range`, of a table at least as new as what any head says it has
-    /// flushed. Where heads alone have the range neither table nor bucket is needed.
+    /// Returns the tenant's blocks that may hold samples in `range`, from a table version that includes everything
+    /// `heads` have flushed. If the range starts after the horizon, neither table nor bucket is read.
     pub(super) async fn blocks_in<T>(
         &self,
         tenant: &TenantId,
@@ -249,7 +260,7 @@ impl Leaf {
         }
     }
 
-    /// The version of a tenant's table that last changed its past, see [`TableSnapshot::history`].
+    /// The last table version that changed the tenant's past samples, see [`TableSnapshot::history`].
     pub(super) async fn history<T>(&self, tenant: &TenantId, heads: &[HeadRead<T>]) -> Result<Option<u64>, Error> {
         Ok(match self.table(tenant, heads, |_| true).await? {
             Table::None => None,
@@ -258,7 +269,7 @@ impl Leaf {
         })
     }
 
-    /// Up to when the tenant's table holds samples.
+    /// Timestamp of the newest sample in the tenant's table.
     pub(super) async fn newest_in_table<T>(
         &self,
         tenant: &TenantId,
@@ -271,7 +282,8 @@ impl Leaf {
         })
     }
 
-    /// The tenant's table, at least as new as what any head says it has flushed; read only if its horizon is not `enough`.
+    /// Returns the tenant's table at a version that includes everything `heads` have flushed. The catalog is read only
+    /// if the horizon is not `enough`.
     async fn table<T>(
         &self,
         tenant: &TenantId,
@@ -286,12 +298,12 @@ impl Leaf {
         let pending = state.tables.get(tenant).cloned();
         let decided = pending.as_ref().and_then(|t| t.version);
         let (Some(version), Some(dir)) = (decided.max(flushed), pending.as_ref().map(|t| t.dir(tenant))) else {
-            // Nothing of this tenant was ever flushed: its name, which anybody may make up, is not remembered.
+            // The tenant has never flushed. Cache nothing for it: clients can invent any number of tenant names.
             return Ok(Table::None);
         };
         let pending = move |v| pending.as_ref().and_then(|t| t.pending_at(v));
         let horizon = self.tables.horizon(&dir, version, &pending).filter(&enough);
-        // One that was kept on disk may be of a past that the cluster has forgotten.
+        // A horizon cached on disk may belong to a table version that the cluster no longer has.
         let is_decided = |horizon: &Horizon| {
             let state = self.meta.current();
             state.tables.get(tenant).and_then(|table| table.version) >= Some(horizon.version)
@@ -302,7 +314,7 @@ impl Leaf {
         Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(Table::Read).map_err(storage)
     }
 
-    /// Meta's state once it knows this version, whose content may be nowhere else yet.
+    /// Waits until meta's state includes `version`, whose content may not be in the bucket yet.
     async fn meta_with(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
         let waited = tokio::time::timeout(META_PATIENCE, views.table_at(tenant, version)).await;
@@ -313,9 +325,9 @@ impl Leaf {
     }
 }
 
-/// Whether a shard's epoch has retired: all it ever took is in the tables that `state` knows.
+/// Whether a shard's epoch has retired, so that all its samples are in the tables of `state`.
 fn has_retired(state: &meta::State, shard: &Shard) -> bool {
-    // One above all that are known here is not over: it is not known yet.
+    // An epoch newer than the local shard map is not retired, only not applied here yet.
     shard.epoch < state.shard_map.epoch && !state.has_group(shard.group.id())
 }
 

@@ -1,11 +1,13 @@
-//! How anything that reads is run: on the list, in a place, on a blocking thread, within its time.
+//! Runs every read as a job: registered, under a permit, on a blocking thread and with a timeout.
 //!
-//! *Invariants:* at most `max_concurrency` jobs work, and as many parts of other nodes' queries: nobody who has a place
-//! waits for somebody who waits for it. Tenants take turns; a waiting job gives up when its time is over. A job whose client went
-//! away, whose time is over or that was cancelled is answered at once, and keeps its place until its thread has ended.
-//! Every job is counted once and, if it was slow, logged, however it ended.
+//! *Invariants:*
+//! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. The separate pools prevent
+//!   deadlock between nodes.
+//! - Tenants are served round-robin; the timeout includes time in the queue.
+//! - A job that is abandoned, times out or is cancelled returns at once, but keeps its permit until its thread ends.
+//! - Every job is counted once, and logged if slow, however it ends.
 //!
-//! *Not here:* what the jobs do (`query::frontend`, `query::lookup`, `query::read`).
+//! *Not here:* the work itself (`query::frontend`, `query::lookup`, `query::read`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,19 +22,16 @@ use super::leaf::{Leaf, unless_ended};
 use crate::error::{Error, Kind};
 use crate::store::counted::counting;
 
-/// Why a job did not come to its end.
+/// The reason a job did not complete.
 #[derive(Debug, thiserror::Error)]
 pub enum Interrupted {
-    /// Its time was over.
     #[error("timed out")]
     TimedOut,
-    /// Somebody asked for that.
     #[error("cancelled")]
     Cancelled,
-    /// Too many wait already.
     #[error("{0}")]
     Crowded(Error),
-    /// The thread that worked on it is gone.
+    /// The job's thread panicked or was shut down.
     #[error("stopped unexpectedly")]
     Lost,
 }
@@ -48,23 +47,19 @@ impl From<Interrupted> for Error {
     }
 }
 
-/// How a job ended, for the figures and the log.
+/// How a job ended, for metrics and the slow-query log.
 #[derive(Debug, Clone, Copy)]
 pub enum Ended<'a> {
-    /// With an answer.
     Answered,
-    /// With an error.
     Failed(&'a str),
-    /// Nobody waited for it any more.
+    /// The caller stopped waiting.
     Abandoned,
 }
 
-/// An outcome, and the job that came to it: it stays on the list, with its bytes, until this is dropped.
+/// A job's result. The job stays listed, and its memory charged, until this is dropped.
 #[derive(Debug)]
 pub struct Done<T> {
-    /// What came out.
     pub value: T,
-    /// What it cost.
     pub active: Arc<Active>,
 }
 
@@ -102,7 +97,7 @@ impl Queries {
         .await
     }
 
-    /// Puts something on the list that is about to read.
+    /// Registers a job and creates its budget.
     pub fn begin(&self, job: Job) -> Arc<Active> {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
@@ -122,10 +117,10 @@ impl Queries {
     {
         let timeout = timeout.map_or(self.options.timeout, |t| t.min(self.options.timeout));
         if timeout.is_zero() {
-            // The timer would let a job through that never has to wait.
+            // The timer alone would not stop a job that never has to wait.
             return Err(Interrupted::TimedOut.into());
         }
-        // A client that goes away drops this future, and the guard with it.
+        // A client disconnect drops this future, and the guard with it.
         let guard = CancelOnDrop(Some(active));
         let outcome = tokio::select! {
             outcome = self.run_in_place(active, work) => outcome,
@@ -154,8 +149,8 @@ impl Queries {
         active.spend(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
         let (leaf, active, clock) = (Arc::clone(&self.leaf), Arc::clone(active), Arc::clone(&self.clock));
         let runtime = Handle::current();
-        // Decoding and evaluating are work, not waiting. Place and bytes are held until that work has really ended,
-        // which for a cancelled job is later than its answer.
+        // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
+        // cancelled job is after its response.
         let on_thread = move || {
             let _place = place;
             let before = clock.thread_cpu();
@@ -168,7 +163,7 @@ impl Queries {
     }
 }
 
-/// Counts and logs a job when it ends, also by being dropped.
+/// Counts and logs a job when it ends or is dropped.
 struct Measured<'a> {
     queries: &'a Queries,
     active: &'a Active,

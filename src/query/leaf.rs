@@ -1,12 +1,22 @@
-//! All samples of a tenant: heads and blocks as one source.
+//! The querier: presents a tenant's heads and blocks as one source.
 //!
-//! *Invariants:* a read begins with one read-index per shard, so it sees everything acknowledged before it began. A
-//! shard's flush floor is read when its head has been read; the table view is at least as new as what any shard says it has
-//! flushed, and blocks above a shard's floor are left out, because the head still held them. What was flushed while the head
-//! was read may be found in both, as the same samples, of which `query::merge` keeps one.
+//! *Terms:*
+//! - *flush floor*: the sequence number of a shard's last completed flush.
+//! - *partition*: the series of one shard.
 //!
-//! *Not here:* heads of this and of other nodes (`query::heads`), look-ups without samples (`query::lookup`), putting series together (`query::gather`, `query::merge`),
-//! evaluation (`promql`).
+//! *Flow:*
+//! 1. Pass the read barrier, once per query.
+//! 2. For each selector, read all heads, then the blocks up to each shard's flush floor.
+//! 3. Group the samples by series and return one cursor per series.
+//!
+//! *Invariants:*
+//! - A read starts with one read index per shard, so it sees every write acknowledged before it.
+//! - A shard's flush floor is read after its head, and the table view includes everything any shard has flushed. Blocks
+//!   above the floor are skipped, because the head still held their samples.
+//! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
+//!
+//! *Not here:* local and remote heads (`query::heads`), look-ups without samples (`query::lookup`), assembling series
+//! (`query::gather`, `query::merge`), evaluation (`promql`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,31 +51,29 @@ use crate::store::counted::counting;
 use crate::store::timely::Away;
 use crate::store::{FetchStats, Tables};
 
-/// Blocks read at a time by one select.
+/// Blocks read concurrently by one select.
 const BLOCKS_IN_FLIGHT: usize = 8;
 
-/// What this node can answer from.
+/// Reads local heads, remote heads and blocks.
 pub struct Leaf {
-    /// Shards with a replica here.
+    /// Shards with a local replica.
     pub shards: Shards,
-    /// Catalogs.
     pub tables: Arc<Tables>,
-    /// Which table versions are decided.
+    /// Local view of meta, with the committed table versions.
     pub meta: Views,
-    /// Lets reads see what meta decided before them; without it they see what the views hold.
+    /// Catches up with meta before each read. Without it, reads use the local view as it is.
     pub recent: Option<meta::Recent>,
-    /// Open blocks.
     pub blocks: Blocks,
-    /// Settings, for how late samples may come.
+    /// Provides tenant limits, such as how late samples may arrive.
     pub config: LiveConfig,
     /// The heads of other nodes.
     pub remote: Remote,
-    /// Asks other nodes to evaluate; without it everything is evaluated here.
+    /// Pushes fragments down to other nodes. Without it, all evaluation is local.
     pub evaluate: Option<AskEvaluate>,
 }
 
 impl Leaf {
-    /// The source of one query: what is fetched and held for it is counted there.
+    /// Creates the source for one query. Fetches and memory are accounted to `active`.
     pub fn source(self: &Arc<Self>, active: &Active) -> TenantSource {
         TenantSource {
             leaf: Arc::clone(self),
@@ -80,7 +88,7 @@ impl Leaf {
         }
     }
 
-    /// Series that match, with their samples.
+    /// Selects the matching series with their samples.
     pub(super) async fn select(
         &self,
         here: &Here,
@@ -102,10 +110,10 @@ impl Leaf {
             gathered.add_head(head.epoch(), head.found?);
         }
         if !blocks.is_empty() {
-            // Apart, as all that most selects do without: it would make every one of them larger.
+            // Boxed, like other rare paths, to keep the future of every select small.
             Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, here), budget)).await?;
         }
-        // What patterns found is worth nothing once they gave up.
+        // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         let map = here.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
         let numbering = Numbering::new(map, tenant);
@@ -131,7 +139,7 @@ impl Leaf {
             };
             let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
             let found = reader.select_hashes(matchers, sight, wanted, &admit).await.map_err(storage)?;
-            // What comes to be held while it is decoded is known only now.
+            // The memory needed for decoding is known only now.
             let shared = found.first().map_or(0, PackedSeries::shared_bytes);
             let each = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
             let bytes = (shared + found.iter().map(each).sum::<usize>()) as u64;
@@ -151,7 +159,7 @@ impl Leaf {
         Ok(())
     }
 
-    /// Reads all heads, and says which blocks hold the rest of the range.
+    /// Reads all heads, and lists the blocks that hold the rest of the range.
     pub(super) async fn read<T>(
         &self,
         here: &Here,
@@ -166,7 +174,7 @@ impl Leaf {
         };
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let in_table = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
-            // Series of the other shards are not wanted, and their floors not known.
+            // Skip shards outside the requested partitions; their flush floors were not read.
             Some((epoch, shard)) if here.only.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => false,
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
@@ -177,7 +185,7 @@ impl Leaf {
     }
 }
 
-/// Storage that cannot be read now, in the words of a query: whoever asks did nothing wrong.
+/// Converts a storage error to a query error that never blames the client.
 pub(super) fn storage(e: impl HasKind + std::error::Error + 'static) -> Error {
     if let Some(away) = Away::behind(&e) {
         return Error::new(Kind::Unavailable, away.to_string());
@@ -197,41 +205,41 @@ pub struct TenantSource {
     budget: Arc<QueryBudget>,
     stop: CancellationToken,
     barrier: OnceCell<Here>,
-    /// Where a partial answer was asked for.
+    /// Set if the client allows a partial response.
     gaps: Option<Arc<Gaps>>,
-    /// Whose samples are read in place of the tenant's, if any are.
+    /// Tenants to read instead of `tenant`, if not empty.
     others: Vec<TenantId>,
-    /// Where several queries read.
+    /// Set if a batch of queries shares this source.
     selections: Option<Selections>,
 }
 
 impl TenantSource {
-    /// Reads the samples of these tenants, if there are any, in place of its own.
+    /// Reads `tenants`, if not empty, instead of the query's own tenant.
     pub(super) fn of_tenants(self, tenants: &[TenantId]) -> Self {
         Self { others: tenants.to_vec(), ..self }
     }
 
-    /// For several queries, which select what is equal once.
+    /// Caches selections, so that a batch of queries reads identical ones once.
     pub(super) fn shared(self) -> Self {
         Self { selections: Some(Selections::default()), ..self }
     }
 
-    /// Whether series say whose they are.
+    /// Whether the source reads other tenants and labels each series with its tenant.
     pub(super) fn is_federated(&self) -> bool {
         !self.others.is_empty()
     }
 
-    /// Leaves out what cannot be read now, if that `is_wanted`, and says so.
+    /// If `allowed`, skips unavailable data with a warning.
     pub(super) fn partial(self, is_wanted: bool) -> Self {
         Self { gaps: is_wanted.then(Arc::default), ..self }
     }
 
-    /// Whether something may be left out.
+    /// Whether a partial response is allowed.
     pub(super) fn is_partial(&self) -> bool {
         self.gaps.is_some()
     }
 
-    /// What is here, once per query: all its selectors see at least what was acknowledged when the first one began.
+    /// Passes the read barrier once per query: all selectors see at least the writes acknowledged when the first began.
     pub(super) async fn here(&self) -> &Here {
         match self.barrier.get() {
             Some(here) => here,
@@ -242,20 +250,20 @@ impl TenantSource {
         }
     }
 
-    /// What `reading` comes to, unless the query is ended: a bucket that is away is waited for longer than anybody waits.
+    /// Awaits `reading` unless the query is cancelled. Retries against an unavailable bucket outlast any client.
     pub(super) async fn unless_ended<T>(&self, reading: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         unless_ended(&self.stop, reading).await
     }
 }
 
-/// What `reading` comes to, unless `stop` comes first.
+/// Awaits `reading` unless `stop` fires first.
 pub(super) async fn unless_ended<T>(
     stop: &CancellationToken,
     reading: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     tokio::select! {
         biased;
-        () = stop.cancelled() => Err(Error::new(Kind::Cancelled, "the query was ended")),
+        () = stop.cancelled() => Err(Error::new(Kind::Cancelled, "the query was cancelled")),
         read = reading => read,
     }
 }
@@ -280,12 +288,12 @@ impl Source for TenantSource {
     }
 }
 
-/// The same samples, for some requests those of some partitions only.
+/// A source that restricts some requests to a subset of the partitions.
 pub(super) struct InParts<'a> {
     pub(super) source: &'a TenantSource,
-    /// What is read for those requests.
+    /// The shards read for `requests`.
     pub(super) here: Here,
-    /// Those requests.
+    /// The restricted requests, compared by address.
     pub(super) requests: Vec<&'a SelectRequest>,
 }
 

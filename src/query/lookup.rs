@@ -1,9 +1,9 @@
 //! Look-ups in heads and blocks that need no samples: series, label names and values, metadata, exemplars.
 //!
-//! *Invariants:* everything found is charged to the query's budget before more is looked for. Lists are sorted and have
-//! no duplicates.
+//! *Invariants:* each result is charged to the query's budget before the search continues. Lists are sorted and have no
+//! duplicates.
 //!
-//! *Not here:* samples (`query::leaf`), limits of answers (`api`).
+//! *Not here:* samples (`query::leaf`), response limits (`api`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;
@@ -16,12 +16,12 @@ use crate::error::Error;
 use crate::head::{HeadReader, Want};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
 
-/// What an entry of a sorted set or map takes besides its own bytes, about.
+/// Approximate overhead per entry of a sorted set or map.
 const NODE_BYTES: usize = 32;
 
-/// Something that is found and takes memory.
+/// Memory use of a look-up result.
 trait Weighs {
-    /// Heap bytes, those of its place in a list included.
+    /// Heap bytes, including the overhead of its collection entry.
     fn bytes(&self) -> usize;
 }
 
@@ -37,7 +37,7 @@ impl Weighs for String {
     }
 }
 
-/// What was found so far.
+/// Accumulates distinct results and charges them to the budget.
 struct Found<'a, T> {
     /// Sorted only at the end: selectors find the same series again, and comparing labels in order is slow.
     all: hashbrown::HashSet<T>,
@@ -48,7 +48,7 @@ impl<T: Eq + Hash + Weighs> Found<'_, T> {
     fn extend(&mut self, items: impl IntoIterator<Item = T>) -> Result<(), Error> {
         items.into_iter().try_for_each(|item| {
             let bytes = item.bytes();
-            // What is there already costs nothing, and is looked at all the same: the query may be to stop.
+            // Duplicates are charged zero bytes, which still checks for cancellation.
             let new = self.all.insert(item);
             self.steps.charge(if new { bytes as u64 } else { 0 })
         })
@@ -62,7 +62,7 @@ impl Found<'_, String> {
 }
 
 impl Leaf {
-    /// Label sets that fulfil any of the selectors and have a sample in `range`.
+    /// Label sets that match any of the selectors and have a sample in `range`.
     pub async fn series(
         &self,
         tenant: &TenantId,
@@ -80,7 +80,7 @@ impl Leaf {
         self.look_up(tenant, selectors, (range, Want::Labels), budget, from_head, from_block).await
     }
 
-    /// Label names of those series (of all, without selectors).
+    /// Label names of the matching series, or of all series if there are no selectors.
     pub async fn label_names(
         &self,
         tenant: &TenantId,
@@ -101,7 +101,7 @@ impl Leaf {
         self.look_up(tenant, selectors, (range, Want::Names), budget, from_head, from_block).await
     }
 
-    /// Values of one label of those series.
+    /// Values of one label among the matching series.
     pub async fn label_values(
         &self,
         tenant: &TenantId,
@@ -120,7 +120,7 @@ impl Leaf {
         self.look_up(tenant, selectors, (range, Want::Values(name)), budget, from_head, from_block).await
     }
 
-    /// What heads and blocks say to each selector (to no condition, without selectors), together.
+    /// Returns the union of the head and block results of all selectors. Without selectors, every series matches.
     async fn look_up<T: Ord + Hash + Weighs>(
         &self,
         tenant: &TenantId,
@@ -141,12 +141,12 @@ impl Leaf {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
             }
         }
-        // What patterns found is worth nothing once they gave up.
+        // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         Ok(found.all.into_iter().collect())
     }
 
-    /// What is known of a metric, or of all; each row once.
+    /// Distinct metadata rows of one metric, or of all metrics.
     pub async fn metadata(
         &self,
         tenant: &TenantId,
@@ -157,7 +157,7 @@ impl Leaf {
         let in_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
             let (mut rows, mut steps) = (Vec::new(), Steps::new(budget));
             let found = head.metadata(metric, |row| {
-                // Each may be in a set as well; texts are shared with the head.
+                // Each row may also be in the deduplication set; its strings are shared with the head.
                 steps.charge(2 * size_of::<MetadataRow>() as u64)?;
                 rows.push(row.clone());
                 Ok(())
@@ -166,17 +166,17 @@ impl Leaf {
         };
         let heads = self.read_heads(&here, ask, budget, in_head).await?;
         for elsewhere in heads.iter().filter(|head| !here.has(head.group)) {
-            // These texts are in no head here.
+            // Strings from remote heads are not shared with a local head, so charge them.
             let rows = elsewhere.found.iter().flatten();
             budget.charge(rows.map(|row| row.metric.len() + row.help.len() + row.unit.len()).sum::<usize>() as u64)?;
         }
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
-        // Around a reshard heads of two epochs have the same ones.
+        // During a reshard, the heads of two epochs hold the same rows.
         let mut known = HashSet::new();
         Ok(rows.into_iter().flatten().filter(|row| known.insert(row.clone())).collect())
     }
 
-    /// Exemplars in `range` of the series that fulfil any of the selectors, each once, by series and then by time.
+    /// Distinct exemplars in `range` of the series that match any selector, sorted by series and then time.
     pub async fn exemplars(
         &self,
         tenant: &TenantId,
@@ -204,7 +204,7 @@ impl Leaf {
             }
         }
         for exemplars in all.values_mut() {
-            // A head keeps exemplars that were flushed, and selectors may meet in a series.
+            // Duplicates arise because a head keeps flushed exemplars, and selectors may overlap.
             exemplars.sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)).then(a.value.total_cmp(&b.value)));
             exemplars.dedup_by(|a, b| a.t == b.t && a.value.to_bits() == b.value.to_bits() && a.labels == b.labels);
         }
@@ -225,17 +225,17 @@ fn add_exemplars(
 }
 
 /// Without selectors everything matches.
-#[allow(clippy::mutable_key_type, reason = "matchers are told apart by name, comparison and value alone")]
+#[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
 fn any_of(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
     if selectors.is_empty() {
         return vec![Vec::new()];
     }
-    // Of the same ones one is enough.
+    // Skip duplicate selectors.
     let mut known = HashSet::new();
     selectors.iter().filter(|m| known.insert(*m)).map(|m| giving_up(m, budget)).collect()
 }
 
-/// Matchers whose patterns give up when the query is to stop.
+/// Returns matchers whose regexes abort when the query is cancelled.
 pub(super) fn giving_up(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
     let stopped = budget.stopped();
     matchers.iter().map(|m| m.until(&stopped)).collect()

@@ -1,10 +1,10 @@
-//! Ends the wait for shards that cannot answer, because no majority of their replicas does.
+//! Fails reads early when a majority of a shard's replicas is unreachable.
 //!
-//! *Invariants:* a shard is given up only when a majority of the nodes with its replicas gave no sign of life each time they
-//! were asked, for [`PATIENCE`]: an election, during which they answer, ends no query. While reads are quick nobody is asked;
-//! queries that wait at the same time share what was heard.
+//! *Invariants:* a shard counts as lost only after every probe round for [`QUORUM_LOSS_TIMEOUT`] found it without a
+//! majority. Nodes respond to probes during an election, so an election fails no query. Fast reads trigger no probes,
+//! and concurrent queries share probe results.
 //!
-//! *Not here:* which shards lack a majority and what is said of them (`meta::majority`).
+//! *Not here:* finding and describing shards without a majority (`meta::majority`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -17,37 +17,37 @@ use crate::error::{Error, Kind};
 use crate::meta;
 use crate::raft::GroupId;
 
-/// How long no majority may answer.
+/// How long a shard may lack a majority before its reads fail.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long a read may take before nodes are asked, and how often they are asked from then on.
+/// How long a read may take before probing starts, and the interval between probes.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// For how long what was heard counts. Between two times that are further apart a majority may have been there.
+/// How long probe results stay valid. A majority may have existed between two rounds that are further apart.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// Knows since when shards have been without a majority.
+/// Tracks how long each shard has lacked a majority.
 pub(super) struct Majorities {
     meta: meta::Client,
     heard: Mutex<Heard>,
 }
 
-/// What nodes said when they were last asked.
+/// Results of the last probe round.
 #[derive(Default)]
 struct Heard {
-    /// When that was; `None` before the first time.
+    /// End of the last round; `None` before the first.
     at: Option<Duration>,
-    /// Shards without a majority, since when, and what to say of each.
+    /// Shards without a majority, each with the start of the outage and an error message.
     lacking: BTreeMap<GroupId, (Duration, Arc<str>)>,
 }
 
 impl Heard {
-    /// What to say of the first of `groups` that has been without a majority for too long.
+    /// Returns the error message of the first of `groups` that has lacked a majority for too long.
     fn verdict(&self, groups: &[GroupId], now: Duration) -> Option<Arc<str>> {
         self.at.filter(|at| now.saturating_sub(*at) <= FRESH)?;
         let lost = groups.iter().filter_map(|group| self.lacking.get(group));
         lost.filter(|(since, _)| now.saturating_sub(*since) >= PATIENCE).map(|(_, why)| Arc::clone(why)).next()
     }
 
-    /// Takes note of the shards that lacked a majority when nodes were asked at `asked`.
+    /// Records the shards that lacked a majority in the round started at `probed_at`.
     fn note(&mut self, asked: Duration, lacking: impl IntoIterator<Item = (GroupId, String)>) {
         let is_continued = self.at.is_some_and(|at| asked.saturating_sub(at) <= FRESH);
         let before = std::mem::take(&mut self.lacking);
@@ -57,12 +57,11 @@ impl Heard {
 }
 
 impl Majorities {
-    /// Of the cluster that `meta` speaks to.
     pub(super) fn new(meta: meta::Client) -> Self {
         Self { meta, heard: Mutex::default() }
     }
 
-    /// Resolves once one of `groups` is given up, with the reason.
+    /// Resolves with an error once one of `groups` is lost.
     pub(super) async fn lost(&self, groups: &[GroupId]) -> Error {
         loop {
             let verdict = self.heard.lock().await.verdict(groups, self.meta.clock.monotonic());
@@ -74,7 +73,7 @@ impl Majorities {
         }
     }
 
-    /// Keeps asking, so that the time counts in which nothing is waited for yet that could be given up.
+    /// Probes continuously, so that an outage is timed even before the read waits for a specific shard.
     pub(super) async fn watch(&self) -> Infallible {
         loop {
             tokio::time::sleep(INTERVAL).await;
@@ -82,7 +81,7 @@ impl Majorities {
         }
     }
 
-    /// Asks all nodes for a sign of life, unless somebody just did.
+    /// Probes all nodes, unless another query just did.
     async fn ask(&self) {
         let mut heard = self.heard.lock().await;
         let asked = self.meta.clock.monotonic();
@@ -105,7 +104,7 @@ impl Majorities {
 mod tests {
     use super::*;
 
-    /// Shard 1 at these times (milliseconds), lacking a majority or not; whether it is given up after the last one.
+    /// Replays probe rounds (milliseconds, majority missing) for shard 1 and returns whether it ends up lost.
     fn given_up(heard: &[(u64, bool)]) -> bool {
         let (mut all, mut now, group) = (Heard::default(), Duration::ZERO, GroupId(1));
         for (ms, lacks) in heard {
@@ -123,9 +122,9 @@ mod tests {
         assert!(!given_up(&every(0, 2500)));
         assert!(
             !given_up(&[every(0, 2000), vec![(2250, false)], every(2500, 5000)].concat()),
-            "it was there meanwhile"
+            "the majority returned in between"
         );
-        assert!(!given_up(&[every(0, 1000), every(4000, 4500)].concat()), "it may have been there meanwhile");
+        assert!(!given_up(&[every(0, 1000), every(4000, 4500)].concat()), "it may have returned between probes");
         assert!(!given_up(&[(0, false), (4000, false)]));
     }
 

@@ -1,9 +1,9 @@
-//! Pieces of one series (from the head and from blocks) as one ascending run of samples.
+//! Merges the sample runs of one series, from heads and blocks, into one ascending cursor.
 //!
-//! *Invariants:* of samples at the same timestamp the one of the piece committed first is kept: pieces carry that
-//! order in `rank`. Pieces that do not overlap in time are passed through without being copied.
+//! *Invariants:* for equal timestamps the sample committed first wins; `rank` carries the commit order. Runs that do
+//! not overlap in time are passed through without copying.
 //!
-//! *Not here:* finding the pieces (`query::leaf`).
+//! *Not here:* finding the runs (`query::leaf`).
 
 use std::sync::Arc;
 
@@ -11,23 +11,22 @@ use crate::error::Error;
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
-/// Epoch and flush sequence: sequences begin anew with each epoch.
+/// Epoch and flush sequence. Sequences restart with each epoch.
 pub type Rank = (u64, u64);
 
-/// In place of a sequence: what is still in a head was committed after everything of its shard that is in a block.
+/// Sequence number for head data, which was committed after all of the shard's data in blocks.
 pub const IN_HEAD: u64 = u64::MAX;
 
-/// Some samples of a series.
+/// The samples of a series in one head or block.
 pub struct Piece {
-    /// Order of commitment: on a clash the lower rank wins.
+    /// Commit order: for equal timestamps the lower rank wins.
     pub rank: Rank,
-    /// Bounds of the timestamps inside.
+    /// Bounds of the run's timestamps.
     pub range: TimeRange,
-    /// The samples.
     pub cursor: Box<dyn SampleCursor>,
 }
 
-/// One cursor over all pieces.
+/// Returns one cursor over all runs.
 pub fn merge(mut pieces: Vec<Piece>) -> Box<dyn SampleCursor> {
     if pieces.len() == 1
         && let Some(only) = pieces.pop()
@@ -65,7 +64,7 @@ fn run_of(mut group: Vec<Piece>) -> Box<dyn SampleCursor> {
     Box::new(Overlap { last: None, inputs: group.into_iter().map(|p| Input::new(p.cursor)).collect() })
 }
 
-/// Pieces one after another; the next one is at the end of `rest`.
+/// Concatenates disjoint runs; the next run is at the end of `rest`.
 struct Chain {
     rest: Vec<Box<dyn SampleCursor>>,
 }
@@ -106,7 +105,7 @@ impl Input {
         Self { cursor, columns: Columns::default(), at: 0, histogram_at: 0 }
     }
 
-    /// Timestamp of the next sample, reading on when the columns are used up.
+    /// Returns the next timestamp, refilling the columns when they are exhausted.
     fn peek(&mut self) -> Result<Option<i64>, Error> {
         while self.at == self.columns.len() {
             (self.at, self.histogram_at) = (0, 0);
@@ -118,8 +117,8 @@ impl Input {
         Ok(Some(self.columns.timestamps[self.at]))
     }
 
-    /// Moves past the next sample, which goes to `out` if there is one; `follows` says whether the sample before it there
-    /// is the one before it here, without which "no reset since" means nothing.
+    /// Consumes the next sample and appends it to `out`, if given. `follows` is true if the previous output sample also
+    /// came from this input; otherwise a `NotReset` hint no longer holds.
     fn advance(&mut self, out: Option<&mut Columns>, follows: bool) {
         let i = self.at;
         let histogram = self.columns.histograms.get(self.histogram_at).filter(|(n, _)| *n as usize == i);
@@ -139,14 +138,14 @@ impl Input {
     }
 }
 
-/// Pieces that overlap in time, lowest rank first.
+/// Merges runs that overlap in time; `inputs` is sorted by rank.
 struct Overlap {
     inputs: Vec<Input>,
-    /// Where the sample before came from.
+    /// The input that supplied the previous sample.
     last: Option<usize>,
 }
 
-/// Samples handed out at a time.
+/// Maximum samples returned per call.
 const BATCH: usize = 512;
 
 impl SampleCursor for Overlap {

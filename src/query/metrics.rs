@@ -1,7 +1,7 @@
-//! Figures of queries.
+//! Metrics of the query path.
 //!
-//! *Invariants:* every query is counted once, however it ended; every range query once more, by what the results cache did
-//! for it, while there is one.
+//! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, every range query is
+//! also counted by cache outcome.
 //!
 //! *Not here:* the bucket (`store::metrics`).
 
@@ -30,31 +30,31 @@ enum Ended {
     Failed,
 }
 
-/// What the results cache did for a range query.
+/// Results cache outcome of a range query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum Outcome {
-    /// It had all steps.
+    /// All steps were cached.
     Hit,
-    /// It had some.
+    /// Some steps were cached.
     Partial,
-    /// It had none of use.
+    /// No usable steps were cached.
     Miss,
-    /// It was not asked.
+    /// The cache was not consulted.
     Bypassed,
 }
 
-/// Why the results cache was not asked.
+/// The reason the results cache was bypassed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Bypass {
-    /// The client wanted it so.
+    /// The request disabled caching.
     Wanted,
-    /// Samples were to be counted, which takes an evaluation.
+    /// The request needs sample counts, which require evaluation.
     Counted,
     /// The range has one step.
     OneStep,
-    /// The limits of the tenant hide a part of what steps look at.
+    /// Tenant limits hide some of the samples that the steps read.
     Hidden,
-    /// Steps of the query cannot be told apart.
+    /// The steps cannot be evaluated independently.
     Entangled(Entangled),
 }
 
@@ -78,12 +78,12 @@ struct DistributedLabels {
     outcome: Distribution,
 }
 
-/// What became of an evaluation for which other nodes were to aggregate.
+/// Outcome of pushing aggregations down to other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum Distribution {
-    /// They did.
+    /// The partial results were merged.
     Merged,
-    /// It had to be evaluated here as a whole.
+    /// The query fell back to local evaluation.
     Whole,
 }
 
@@ -116,28 +116,27 @@ impl Metrics {
             distributed: Family::default(),
         };
         registry.register("queries", "Queries by kind and outcome", m.queries.clone());
-        registry.register_with_unit("query", "Time to answer a query", Unit::Seconds, m.seconds.clone());
+        registry.register_with_unit("query", "Duration of queries", Unit::Seconds, m.seconds.clone());
         registry.register("query_samples", "Samples read by queries", m.samples.clone());
         registry.register("query_fetched_bytes", "Bytes queries fetched from the bucket", m.fetched_bytes.clone());
         registry.register("query_fetch_requests", "Requests queries sent to the bucket", m.fetch_requests.clone());
         for outcome in [Outcome::Hit, Outcome::Partial, Outcome::Miss] {
-            // Shown before the first one, so that a rate has a beginning.
+            // Export zero from the start, so that `rate` sees the first increment.
             drop(m.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }));
         }
         for outcome in [Distribution::Merged, Distribution::Whole] {
             drop(m.distributed.get_or_create(&DistributedLabels { outcome }));
         }
-        let what = "Range queries by what the results cache had of them";
+        let what = "Range queries by results cache outcome";
         registry.register("query_results_cache_requests", what, m.cache_requests.clone());
-        registry.register("query_results_cache_bytes", "Bytes the results cache holds", m.cache_bytes.clone());
-        let what = "Evaluations for which other nodes were to aggregate their series, by what became of it";
+        registry.register("query_results_cache_bytes", "Size of the results cache", m.cache_bytes.clone());
+        let what = "Evaluations that pushed aggregations down to other nodes, by outcome";
         registry.register("query_distributed", what, m.distributed.clone());
-        let what = "Queries whose steps left the results cache to make room";
+        let what = "Queries evicted from the results cache";
         registry.register("query_results_cache_evicted", what, m.cache_evicted.clone());
         m
     }
 
-    /// Counts a query.
     pub fn finished(&self, active: &Active, took: Duration, answered: bool) {
         let outcome = if answered { Ended::Answered } else { Ended::Failed };
         self.queries.get_or_create(&Labels { kind: active.job.kind, outcome }).inc();
@@ -148,28 +147,28 @@ impl Metrics {
         self.fetch_requests.inc_by(fetched.requests);
     }
 
-    /// Counts a query that was not begun: it is no PromQL.
+    /// Counts a query rejected before it started, such as invalid PromQL.
     pub fn refused(&self, kind: QueryKind) {
         self.queries.get_or_create(&Labels { kind, outcome: Ended::Failed }).inc();
     }
 
-    /// Counts what the results cache had of a query.
+    /// Counts a results cache look-up.
     pub fn cached(&self, outcome: Outcome) {
         self.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }).inc();
     }
 
-    /// Counts a range query that went past the results cache.
+    /// Counts a range query that bypassed the results cache.
     pub fn bypassed(&self, reason: Bypass) {
         let labels = CacheLabels { outcome: Outcome::Bypassed, reason: Some(reason) };
         self.cache_requests.get_or_create(&labels).inc();
     }
 
-    /// Counts an evaluation for which other nodes were to aggregate.
+    /// Counts an attempt at distributed evaluation.
     pub fn distributed(&self, outcome: Distribution) {
         self.distributed.get_or_create(&DistributedLabels { outcome }).inc();
     }
 
-    /// Notes how much the results cache holds, after something went to make room.
+    /// Records the size of the results cache and its evictions.
     pub fn cache_holds(&self, bytes: usize, evicted: u64) {
         self.cache_bytes.set(bytes as i64);
         self.cache_evicted.inc_by(evicted);

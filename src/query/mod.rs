@@ -1,6 +1,20 @@
-//! The way of a query: parse, plan, read heads and blocks, evaluate; limits around it.
+//! The query path: parse, plan, read heads and blocks, and evaluate, within limits.
 //!
-//! *Invariants:* an answer is complete or an error. A query that began after an acknowledgement sees what it said.
+//! *Terms:*
+//! - *job*: a query or look-up, run under a concurrency *permit* and a memory *budget*.
+//! - *querier*: presents heads and blocks to the engine as one source.
+//! - *part*: the subset of a remote head that one selector needs.
+//! - *fragment*: an aggregation that another node evaluates over its shards.
+//! - *settled* steps read only final samples, and are cached in *extents*.
+//!
+//! *Flow:*
+//! 1. `frontend` parses the query, and `job` queues it for a permit.
+//! 2. `results_cache` supplies the settled steps it holds.
+//! 3. `distribute` sends fragments to other nodes, while `leaf` reads heads and blocks.
+//! 4. `promql` evaluates the plan.
+//!
+//! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
+//! write acknowledged before it began.
 //!
 //! *Not here:* the language (`promql`), HTTP (`api`).
 

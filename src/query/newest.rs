@@ -1,8 +1,8 @@
 //! The newest sample of each series, for federation.
 //!
-//! *Invariants:* a series that ended with a stale marker has none. Series are sorted by metric, then by labels.
+//! *Invariants:* a series that ends with a stale marker is omitted. Series are sorted by metric, then by labels.
 //!
-//! *Not here:* how they are written (`api::http::federate`).
+//! *Not here:* encoding the response (`api::http::federate`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,16 +19,14 @@ use crate::promql::source::{SampleCursor, SelectRequest, Source};
 /// The newest sample of a series.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Newest {
-    /// Labels.
     pub labels: Labels,
-    /// Timestamp, milliseconds.
+    /// Timestamp in milliseconds.
     pub t: i64,
-    /// Float or histogram.
     pub sample: Sample,
 }
 
 impl Queries {
-    /// The newest sample within the lookback before `now` of the series that fulfil any of the selectors.
+    /// Returns the newest sample within the lookback before `now` for each series that matches any selector.
     pub async fn newest(&self, job: Job, selectors: Vec<Vec<Matcher>>, now: i64) -> Result<Done<Vec<Newest>>, Error> {
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
         let sight = Sight::newest(TimeRange::new(start, now));

@@ -1,8 +1,8 @@
-//! Requests for parts of heads and the pieces that answer them, as messages.
+//! Wire format of remote head reads: the request, and the pieces in which the response is streamed.
 //!
-//! *Invariants:* what is unpacked is never larger than it says, and never larger than a message may be.
+//! *Invariants:* decompressed data never exceeds its declared size or the message size limit.
 //!
-//! *Not here:* the bytes of a part (`head`), asking (`query::remote`), answering (`query::serve`).
+//! *Not here:* the encoding of a part (`head`), the client (`query::remote`), the server (`query::serve`).
 
 use std::borrow::Cow;
 
@@ -17,27 +17,27 @@ use crate::proto::v1::read_head_request::Want as WantWire;
 use crate::proto::v1::{HeadPiece, LabelMatcher, ReadHeadRequest};
 use crate::raft::GroupId;
 
-/// Compression of pieces: labels shrink to a tenth at this level already, at the speed of a network.
+/// This zstd level already shrinks labels to a tenth, at network speed.
 const LEVEL: i32 = 1;
 
-/// Why a piece cannot be read.
+/// The reason a piece cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Malformed {
-    /// It says that it is larger than a message may be.
-    #[error("a piece of {0} bytes")]
+    /// The declared size exceeds the message size limit.
+    #[error("a piece of {0} bytes exceeds the message size limit")]
     TooLarge(u32),
-    /// It cannot be decompressed to what it says.
+    /// Decompression within the declared size failed.
     #[error("decompress {0} bytes")]
     Compressed(u32, #[source] std::io::Error),
-    /// It is shorter than it says.
+    /// The data is shorter than declared.
     #[error("a piece of {0} bytes has {1}")]
     Length(u32, usize),
-    /// Its bytes are no part.
+    /// The data is not a valid head part.
     #[error("{0}")]
     Part(#[from] RestoreError),
 }
 
-/// A request of what is asked, by someone who can take `max_bytes`.
+/// Encodes a head query for a caller with `max_bytes` of budget left.
 pub(super) fn request_of(group: GroupId, ask: Ask<'_>, max_bytes: u64) -> ReadHeadRequest {
     let (want, name) = match ask.want {
         Want::Samples => (WantWire::Samples, ""),
@@ -62,7 +62,7 @@ pub(super) fn request_of(group: GroupId, ask: Ask<'_>, max_bytes: u64) -> ReadHe
     }
 }
 
-/// What a request asks of a head; an error says what is wrong with it.
+/// A validated `ReadHeadRequest`.
 pub(super) struct Asked {
     pub(super) tenant: TenantId,
     pub(super) matchers: Vec<Matcher>,
@@ -74,9 +74,9 @@ pub(super) struct Asked {
 impl Asked {
     pub(super) fn of(request: ReadHeadRequest) -> Result<Self, String> {
         let want =
-            WantWire::try_from(request.want).map_err(|_| format!("what is wanted, {}, is unknown", request.want))?;
+            WantWire::try_from(request.want).map_err(|_| format!("head read kind {} is unknown", request.want))?;
         let matchers = request.matchers.iter().map(matcher_of).collect::<Result<_, _>>()?;
-        // Not TimeRange::new: an empty range is one that nothing lies in.
+        // Not `TimeRange::new`: an empty range is valid and matches nothing.
         let range = TimeRange { start: request.start, end: request.end };
         Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, want, name: request.name })
     }
@@ -116,25 +116,25 @@ fn matcher_of(m: &LabelMatcher) -> Result<Matcher, String> {
     Matcher::accepted(&m.name, op, &m.value)
 }
 
-/// A piece that holds `data`, compressed if that makes it shorter by an eighth.
+/// Wraps `data` in a piece, compressed if that saves an eighth.
 pub(super) fn pack(data: Vec<u8>) -> HeadPiece {
     let (data, raw_bytes) = squeeze(data);
     HeadPiece { data, raw_bytes, ..HeadPiece::default() }
 }
 
-/// How many bytes a piece has, or will have once it is unpacked.
+/// Memory needed for a piece: its wire size plus its decompressed size.
 pub(super) fn len(piece: &HeadPiece) -> u64 {
     piece.data.len() as u64 + u64::from(piece.raw_bytes)
 }
 
-/// What [`pack`] packed.
+/// Inverse of [`pack`].
 pub(super) fn unpack(piece: &HeadPiece) -> Result<Cow<'_, [u8]>, Malformed> {
     unsqueeze(&piece.data, piece.raw_bytes)
 }
 
-/// Bytes, compressed if that makes them shorter by an eighth, and then how many they were.
+/// Compresses `data` if that saves an eighth. Also returns the original length, or 0 if left uncompressed.
 pub(super) fn squeeze(data: Vec<u8>) -> (Bytes, u32) {
-    // What the compressor does not take goes as it is.
+    // If compression fails, send the data uncompressed.
     let packed = zstd::bulk::compress(&data, LEVEL).ok().filter(|packed| packed.len() < data.len() / 8 * 7);
     match (packed, u32::try_from(data.len())) {
         (Some(packed), Ok(raw_bytes)) => (packed.into(), raw_bytes),
@@ -142,7 +142,7 @@ pub(super) fn squeeze(data: Vec<u8>) -> (Bytes, u32) {
     }
 }
 
-/// What [`squeeze`] squeezed.
+/// Inverse of [`compress`].
 pub(super) fn unsqueeze(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, Malformed> {
     if raw == 0 {
         return Ok(Cow::Borrowed(data));

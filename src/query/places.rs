@@ -1,11 +1,12 @@
-//! Places for work on behalf of tenants, who take turns: one that asks for much does not hold up the others.
+//! A semaphore that serves tenants round-robin, so that a busy tenant cannot starve the others.
 //!
-//! *Invariants:* no more than so many places are taken at a time, and nobody waits while one is free. While work of several
-//! tenants waits, each free place goes to the next tenant; what one tenant asked for first begins first. Whoever stops
-//! waiting leaves the queue. The queue is bounded: when it is full, the tenant with the longest part of it loses the last
-//! of that, or gets nothing more.
+//! *Invariants:*
+//! - The number of permits is fixed, and no request waits while one is free.
+//! - Each released permit goes to the next waiting tenant; a tenant's own requests are served in order.
+//! - A dropped waiter leaves the queue.
+//! - When the queue is full, the tenant with the most waiters loses its newest one, or has its new request rejected.
 //!
-//! *Not here:* what is done in a place (`query::job`, `query::serve`).
+//! *Not here:* the work done under a permit (`query::job`, `query::serve`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,10 +17,9 @@ use tokio::sync::oneshot;
 use crate::error::{Error, Kind};
 use crate::model::TenantId;
 
-/// Places, and who waits for one.
 #[derive(Debug)]
 pub(super) struct Places {
-    /// Most that wait.
+    /// Maximum number of waiters.
     queue: usize,
     state: Mutex<State>,
 }
@@ -29,33 +29,33 @@ struct State {
     free: usize,
     waiting: usize,
     next: u64,
-    /// Tenants that wait, the one whose turn it is first.
+    /// Tenants with waiters, next to be served first.
     turns: VecDeque<TenantId>,
-    /// What waits of each of them, oldest first: its number, and whom to tell.
+    /// Each tenant's waiters, oldest first: sequence number and wake-up channel.
     queues: HashMap<TenantId, VecDeque<(u64, oneshot::Sender<()>)>>,
 }
 
-/// A place, until it is dropped.
+/// A permit, released on drop.
 #[derive(Debug)]
 pub(super) struct Place(Arc<Places>);
 
-/// Somebody who waits, until this is dropped.
+/// A queued request, which leaves the queue on drop.
 struct Waiting<'a> {
     places: &'a Places,
     tenant: &'a TenantId,
     number: u64,
-    /// Says that the place is theirs; closed when there is none for them.
+    /// Signals that the permit was granted; closed if the waiter was evicted.
     granted: oneshot::Receiver<()>,
 }
 
 impl Places {
-    /// So many places, and a queue for `queue` that wait.
+    /// Creates a semaphore with `permits` permits and capacity for `queue` waiters.
     pub(super) fn new(places: usize, queue: usize) -> Arc<Self> {
         let state = State { free: places, waiting: 0, next: 0, turns: VecDeque::new(), queues: HashMap::new() };
         Arc::new(Self { queue, state: Mutex::new(state) })
     }
 
-    /// Waits for a place. Dropping this gives up waiting; an error says that too many wait already.
+    /// Waits for a permit, or fails if the queue is full. Dropping the future leaves the queue.
     pub(super) async fn take(self: &Arc<Self>, tenant: &TenantId) -> Result<Place, Error> {
         let Some(mut waiting) = self.enter(tenant)? else { return Ok(Place(Arc::clone(self))) };
         match (&mut waiting.granted).await {
@@ -64,7 +64,7 @@ impl Places {
         }
     }
 
-    /// Takes a free place (`None`), or stands in line.
+    /// Takes a free permit (`None`) or joins the queue.
     fn enter<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<Waiting<'a>>, Error> {
         let mut state = self.state.lock();
         if state.free > 0 {
@@ -86,13 +86,13 @@ impl Places {
     }
 
     fn full(&self) -> Error {
-        let what = format!("{} queries wait on this node already (query.max_queued): try again later", self.queue);
+        let what = format!("{} queries are queued on this node (query.max_queued): try again later", self.queue);
         Error::new(Kind::Unavailable, what)
     }
 }
 
 impl State {
-    /// Gives a place that became free to whoever is next.
+    /// Hands a released permit to the next waiter.
     fn pass_on(&mut self) {
         while let Some(tenant) = self.turns.pop_front() {
             let Some(queue) = self.queues.get_mut(&tenant) else { continue };
@@ -104,7 +104,7 @@ impl State {
             }
             if let Some((_, grant)) = first {
                 self.waiting -= 1;
-                // Who stops waiting leaves the queue first, so there is somebody.
+                // Cannot fail: a waiter leaves the queue before its receiver is dropped.
                 let _ = grant.send(());
                 return;
             }
@@ -112,7 +112,7 @@ impl State {
         self.free += 1;
     }
 
-    /// Sends the last one away of the tenant that has most waiting, unless that would be `tenant` itself.
+    /// Evicts the newest waiter of the tenant with the longest queue, unless `tenant`'s queue would be as long.
     fn make_room(&mut self, tenant: &TenantId) -> bool {
         let own = self.queues.get(tenant).map_or(0, VecDeque::len);
         let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
@@ -124,7 +124,7 @@ impl State {
         last.is_some()
     }
 
-    /// Takes one that stops waiting out of the queue; `false` if it was not there any more.
+    /// Removes a waiter; returns `false` if it was no longer queued.
     fn leave(&mut self, tenant: &TenantId, number: u64) -> bool {
         let Some(queue) = self.queues.get_mut(tenant) else { return false };
         let Ok(at) = queue.binary_search_by_key(&number, |(number, _)| *number) else { return false };
@@ -141,7 +141,7 @@ impl State {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let mut state = self.places.state.lock();
-        // It may have got a place and not looked since.
+        // The waiter may have been granted a permit since it was last polled.
         if !state.leave(self.tenant, self.number) && self.granted.try_recv().is_ok() {
             state.pass_on();
         }
@@ -165,7 +165,7 @@ mod tests {
 
     type Taking = Pin<Box<dyn Future<Output = Result<Place, Error>>>>;
 
-    /// Stands in line for a tenant, and waits until that is so.
+    /// Starts acquiring a permit and polls once, so that the request is queued.
     async fn stand(places: &Arc<Places>, tenant: &str) -> Taking {
         let (places, tenant) = (Arc::clone(places), TenantId::new(tenant).unwrap());
         let mut taking: Taking = Box::pin(async move { places.take(&tenant).await });
@@ -173,7 +173,7 @@ mod tests {
         taking
     }
 
-    /// The names of those that wait, in the order in which one place, given back each time, comes to them.
+    /// Passes one permit through all waiters and returns their names in the order served.
     async fn order(mut place: Place, mut waiting: Vec<(&'static str, Taking)>) -> Vec<&'static str> {
         let mut order = Vec::new();
         while !waiting.is_empty() {
@@ -181,10 +181,10 @@ mod tests {
             let mut next = None;
             for (at, (_, taking)) in waiting.iter_mut().enumerate() {
                 if let std::task::Poll::Ready(taken) = poll!(taking) {
-                    assert!(next.replace((at, taken.unwrap())).is_none(), "one place went to two");
+                    assert!(next.replace((at, taken.unwrap())).is_none(), "permit granted twice");
                 }
             }
-            let (at, taken) = next.expect("a free place goes to somebody");
+            let (at, taken) = next.expect("a released permit goes to a waiter");
             (place, _) = (taken, order.push(waiting.remove(at).0));
         }
         assert_eq!(place.0.state.lock().free, 0);
@@ -221,7 +221,7 @@ mod tests {
         let mut waiting = line(&places, &["a1", "a2", "b1", "b2"]).await;
         drop(waiting.remove(2));
         assert_eq!(places.state.lock().waiting, 3);
-        // The place goes to a1, which never looks.
+        // The permit goes to a1, which is never polled again.
         drop(place);
         drop(waiting.remove(0));
         let (name, mut taking) = waiting.remove(1);

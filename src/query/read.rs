@@ -1,8 +1,8 @@
 //! Remote read: raw samples of series, as messages for other Prometheus servers.
 //!
-//! *Invariants:* series of a query are sorted by labels, samples ascend and lie in its range, stale markers are among them.
-//! An answer in chunks is made frame by frame while the client takes it; an answer of samples is charged to the query's
-//! budget as it grows.
+//! *Invariants:* each query's series are sorted by labels. Samples ascend, lie within the range and include stale
+//! markers. A chunked response is produced frame by frame as the client reads it; a samples response is charged to the
+//! query's budget as it grows.
 //!
 //! *Not here:* compression, negotiation (`api::http::read`), packing of chunks (`chunk::prometheus`).
 //!
@@ -26,31 +26,29 @@ use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 use crate::proto::prometheus as wire;
 
-/// Most samples of a query that is answered at once.
+/// Maximum samples per query in a non-streamed response.
 const MOST_SAMPLES: u64 = 50_000_000;
-/// Bytes of chunks from which on a frame is sent.
+/// A frame is sent once its chunks reach this size.
 const FRAME_BYTES: usize = 1 << 20;
-/// Frames that may wait for the client.
+/// Frames buffered for the client.
 const FRAMES: usize = 2;
 
 /// One query of a request.
 #[derive(Debug, Clone)]
 pub struct ReadQuery {
-    /// Conditions, all of which must hold.
     pub matchers: Vec<Matcher>,
-    /// Samples wanted.
     pub range: TimeRange,
 }
 
 impl Queries {
-    /// Answers with a `ReadResponse`, encoded.
+    /// Returns an encoded `ReadResponse`.
     pub async fn read_samples(&self, job: Job, queries: Vec<ReadQuery>) -> Result<Done<Vec<u8>>, Error> {
         self.job(job, None, move |leaf, active, runtime| {
             let (source, mut response) = (leaf.source(active), Vec::new());
             for query in queries {
                 let found = select(&source, query, active, runtime)?;
                 let result = encode_samples(found, active)?;
-                // For a moment it is there twice.
+                // The copy briefly holds the result twice.
                 active.budget.charge(result.len() as u64)?;
                 encode_key(1, WireType::LengthDelimited, &mut response);
                 encode_varint(result.len() as u64, &mut response);
@@ -63,7 +61,7 @@ impl Queries {
         .await
     }
 
-    /// Answers with frames of `ChunkedReadResponse`, as they are made. The last item may be what went wrong.
+    /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
     pub fn read_chunks(self: &Arc<Self>, job: Job, queries: Vec<ReadQuery>) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, taken) = mpsc::channel(FRAMES);
         let (own, ended) = (Arc::clone(self), frames.clone());
@@ -75,13 +73,13 @@ impl Queries {
                     send_chunks(found, index as i64, active, &|frame| send(&frames, frame, active, runtime))
                 })
             });
-            // Without a reader the work is dropped, which cancels it.
+            // If the receiver closes, the job is dropped, which cancels it.
             let outcome = tokio::select! {
                 outcome = work => outcome.map(|_| ()),
                 () = ended.closed() => return,
             };
             if let Err(e) = outcome {
-                // The reader may be gone, and then nobody asks.
+                // The receiver may be gone, in which case the error is irrelevant.
                 let _ = ended.send(Err(e)).await;
             }
         });
@@ -102,7 +100,7 @@ fn select(source: &TenantSource, query: ReadQuery, active: &Active, runtime: &Ha
     Ok(found)
 }
 
-/// Hands the samples of a series to `each`: index and columns.
+/// Calls `each` for every sample of a series with its columns, index and histogram, if any.
 fn for_each(
     cursor: &mut dyn SampleCursor,
     active: &Active,
@@ -121,8 +119,7 @@ fn for_each(
     Ok(())
 }
 
-/// A `QueryResult`, encoded. The samples of a series are charged while they are collected, and given back when they are
-/// encoded.
+/// Encodes a `QueryResult`. A series' samples are charged while they are collected and released once encoded.
 fn encode_samples(found: SeriesSet, active: &Active) -> Result<Vec<u8>, Error> {
     let (mut out, mut columns, mut samples) = (Vec::new(), Columns::default(), 0);
     for mut series in found.series {
@@ -143,7 +140,7 @@ fn encode_samples(found: SeriesSet, active: &Active) -> Result<Vec<u8>, Error> {
                 }
                 None => {
                     if one.samples.len() == one.samples.capacity() {
-                        // The list doubles, and is there twice while it does.
+                        // The `Vec` doubles, and both allocations exist while it grows.
                         let bytes = (size_of::<wire::Sample>() * (2 * one.samples.len()).max(4)) as u64;
                         active.budget.charge(bytes)?;
                         held += bytes;
@@ -155,7 +152,7 @@ fn encode_samples(found: SeriesSet, active: &Active) -> Result<Vec<u8>, Error> {
         })?;
         if !one.samples.is_empty() || !one.histograms.is_empty() {
             let bytes = one.encoded_len() as u64;
-            // The answer may double, too.
+            // The output buffer may double too.
             active.budget.charge(2 * bytes)?;
             message::encode(1, &one, &mut out);
             active.budget.release(bytes);
@@ -203,7 +200,7 @@ fn send(
     active: &Active,
     runtime: &Handle,
 ) -> Result<(), Error> {
-    let gone = || Error::new(Kind::Cancelled, "nobody takes the answer any more");
+    let gone = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");
     runtime.block_on(async {
         tokio::select! {
             biased;
@@ -213,7 +210,7 @@ fn send(
     })
 }
 
-/// Chunks of one series on their way.
+/// Buffered chunks of one series.
 struct Frame {
     labels: Vec<wire::Label>,
     chunks: Vec<wire::Chunk>,
@@ -228,7 +225,7 @@ impl Frame {
         self.chunks.push(wire::Chunk { min_time_ms: min_t, max_time_ms: max_t, r#type: encoding as i32, data: bytes });
     }
 
-    /// Length, CRC-32C, message: what is in the frame, which is empty afterwards.
+    /// Drains the frame and encodes it as length, CRC-32C and message.
     fn take(&mut self) -> Bytes {
         self.bytes = 0;
         let chunks = std::mem::take(&mut self.chunks);

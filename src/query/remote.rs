@@ -1,11 +1,13 @@
-//! Gets parts of heads from the nodes that have them.
+//! Fetches parts of heads from the nodes that hold them.
 //!
-//! *Invariants:* a part is complete or there is none. What comes is charged to the query before it is unpacked, and given
-//! back with the part. Whoever is asked is asked to stop (the stream is dropped) once the query is over. A node that does
-//! not answer costs time, not the answer, as long as another one has a replica; for a while it is then asked last. A shard
-//! without a majority is not waited for.
+//! *Invariants:*
+//! - A part is returned complete or not at all.
+//! - Received data is charged to the query before it is decompressed, and released with the part.
+//! - When the query ends the stream is dropped, which cancels the remote work.
+//! - An unreachable node only delays the query if another node has a replica, and is then tried last for a while.
+//! - Reads do not wait for a shard that has lost its majority.
 //!
-//! *Not here:* cutting parts (`query::serve`), connections (`peers`), what parts are looked at for (`query::heads`).
+//! *Not here:* extracting parts (`query::serve`), connections (`peers`), reading parts (`query::heads`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -29,30 +31,31 @@ use crate::peers::PeerError;
 use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::raft::GroupId;
 
-/// Pauses between rounds in which all nodes with a replica are asked in turn: about five seconds.
+/// Back-off between rounds of trying every replica: about five seconds in total.
 const PAUSES_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
-/// From when on nodes are not asked a third time: those that answer but cannot read may take long to say so.
+/// After this long, no round beyond the second starts: a reachable node that cannot read may be slow to fail.
 const SEARCH: Duration = Duration::from_secs(5);
-/// How often a query that waits looks whether it is to stop.
+/// How often a waiting query checks for cancellation.
 const LOOK: Duration = Duration::from_millis(100);
-/// Looks without a piece after which a node is given up for another one; and once all of them were asked in vain. (One
-/// that is gone is noticed sooner: its connection is closed.)
+/// Polls without a message before moving on to another node: in the first round, and in later rounds. A dead node is
+/// detected sooner, because its connection closes.
 pub(super) const PATIENCE: [u32; 2] = [20, 300];
-/// For how long a node that was of no use is asked last. Finding that out takes half a minute if only its bucket is away.
+/// How long a failed node is tried last. A failure takes half a minute to detect if only the node's bucket is
+/// unavailable.
 const AVOIDED: Duration = Duration::from_secs(60);
 
-/// Asks a node.
+/// Sends a `ReadHead` request to a node.
 pub type AskNode =
     Arc<dyn Fn(NodeId, ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, PeerError>> + Send + Sync>;
 
-/// The heads of other nodes.
+/// Client for the heads on other nodes.
 pub struct Remote {
     ask: AskNode,
     pauses_ms: &'static [u64],
     clock: Arc<dyn Clock>,
-    /// Without it every shard is waited for.
+    /// If `None`, reads also wait for shards without a majority.
     majorities: Option<Majorities>,
-    /// Nodes that were of no use, and when.
+    /// Time of each node's last failure.
     avoided: Mutex<HashMap<NodeId, Duration>>,
 }
 
@@ -73,18 +76,16 @@ pub(super) struct Held<'b> {
 }
 
 impl<'b> Held<'b> {
-    /// Nothing yet.
     pub(super) fn new(budget: &'b QueryBudget) -> Self {
         Self { budget, bytes: 0 }
     }
 
-    /// Gives some back.
     pub(super) fn release(&mut self, bytes: u64) {
         self.budget.release(bytes);
         self.bytes -= bytes;
     }
 
-    /// Leaves what is charged to the query until it is over.
+    /// Leaves the bytes charged until the query ends.
     pub(super) fn keep(mut self) {
         self.bytes = 0;
     }
@@ -102,26 +103,25 @@ impl Drop for Held<'_> {
     }
 }
 
-/// Why a node gave no part.
+/// The reason a request to a node failed.
 pub(super) enum Refused {
-    /// Another one may.
+    /// Another node may succeed.
     Elsewhere(Error),
-    /// No other one would.
+    /// Every node would fail the same way.
     Everywhere(Error),
 }
 
 impl Remote {
-    /// Heads that `ask` asks for.
     pub fn new(ask: AskNode, clock: Arc<dyn Clock>) -> Self {
         Self { ask, pauses_ms: &PAUSES_MS, clock, majorities: None, avoided: Mutex::default() }
     }
 
-    /// Gives up shards of whose replicas no majority answers; `meta` says who does.
+    /// Enables failing early on shards without a majority, probing nodes through `meta`.
     pub fn watching(self, meta: meta::Client) -> Self {
         Self { majorities: Some(Majorities::new(meta)), ..self }
     }
 
-    /// What `reading` comes to; if it takes long, nodes are asked meanwhile whether they are there.
+    /// Awaits `reading`, and probes the nodes meanwhile if it is slow.
     pub(super) async fn while_watched<T>(&self, reading: impl Future<Output = T>) -> T {
         let Some(majorities) = &self.majorities else { return reading.await };
         tokio::select! {
@@ -131,7 +131,7 @@ impl Remote {
         }
     }
 
-    /// What `reading` comes to, which needs all of `groups`, unless one of them is given up before.
+    /// Awaits `reading`, but fails if one of `groups` loses its majority first.
     pub(super) async fn unless_lost<T>(
         &self,
         groups: &[GroupId],
@@ -145,31 +145,32 @@ impl Remote {
         }
     }
 
-    /// With other pauses between rounds, milliseconds.
+    /// Overrides the back-off between rounds.
     pub fn with_pauses(self, pauses_ms: &'static [u64]) -> Self {
         Self { pauses_ms, ..self }
     }
 
-    /// Has a node asked last for a while.
+    /// Marks a node to be tried last for a while.
     pub(super) fn avoid(&self, node: NodeId) {
         self.avoided.lock().insert(node, self.clock.monotonic());
     }
 
-    /// The nodes that are asked last now.
+    /// The nodes that are currently tried last.
     pub(super) fn avoided(&self) -> BTreeSet<NodeId> {
         let (now, mut avoided) = (self.clock.monotonic(), self.avoided.lock());
         avoided.retain(|_, since| now.saturating_sub(*since) < AVOIDED);
         avoided.keys().copied().collect()
     }
 
-    /// As [`nodes_of`], those to be avoided last.
+    /// Like [`nodes_of`], with avoided nodes last.
     fn in_turn(&self, state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
         let (mut nodes, avoided) = (nodes_of(state, group, all), self.avoided());
         nodes.sort_by_key(|node| avoided.contains(node));
         nodes
     }
 
-    /// Gets the parts of all `groups` at the same time, in their order; without those that `may_lack` says yes to.
+    /// Fetches the parts of all `groups` concurrently and returns them in order. Omits a part if `may_skip` accepts its
+    /// error.
     pub(super) async fn parts<'b>(
         &self,
         groups: Vec<GroupId>,
@@ -197,7 +198,7 @@ impl Remote {
     ) -> Result<Part<'b>, Error> {
         let (mut last, until) = (None, self.clock.monotonic() + SEARCH);
         for (round, pause) in self.pauses_ms.iter().copied().map(Some).chain([None]).enumerate() {
-            // Who has a replica may have changed meanwhile.
+            // The placement may have changed since the last round.
             let state = meta.current();
             for node in self.in_turn(&state, group, round > 0) {
                 budget.check()?;
@@ -205,8 +206,8 @@ impl Remote {
                     Ok(part) => return Ok(part),
                     Err(Refused::Everywhere(e)) => return Err(e),
                     Err(Refused::Elsewhere(e)) => {
-                        tracing::debug!(%group, %node, error = %e, "no part of a head");
-                        // One without this replica may have those of other shards.
+                        tracing::debug!(%group, %node, error = %e, "remote head read failed");
+                        // A node that lacks this replica may still serve other shards.
                         if e.kind != Kind::NotFound {
                             self.avoid(node);
                         }
@@ -214,7 +215,7 @@ impl Remote {
                     }
                 }
             }
-            // The second time a node may be silent for longer.
+            // Always run the second round, which has a longer idle timeout.
             let goes_on = round == 0 || self.clock.monotonic() < until;
             let Some(pause) = pause.filter(|_| goes_on) else { break };
             sleep(Duration::from_millis(pause), budget).await?;
@@ -247,17 +248,17 @@ impl Remote {
                 let what = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
                 Refused::Everywhere(Error::new(Kind::Corrupt, what))
             })?;
-            // A head takes more than its bytes on the wire; how much more is known only now.
+            // A decoded head is larger than its wire form; the difference is known only now.
             held.charge((reader.bytes() as u64).saturating_sub(held.bytes)).map_err(Refused::Everywhere)?;
         }
-        let early = || elsewhere(Kind::Unavailable, "it ended in the middle of its answer");
+        let early = || elsewhere(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(early)?;
         let HeadFloors { flushed, table_version, sealed } = floors;
         Ok(Part { group, flushed, table_version, sealed, head, _held: held })
     }
 }
 
-/// The next piece; waits for it as long as the query is to go on, within the node's time.
+/// Waits for the next message, until the query is cancelled or `max_polls` poll intervals have passed.
 pub(super) async fn next<T>(
     pieces: &mut BoxStream<'static, Result<T, PeerError>>,
     budget: &QueryBudget,
@@ -270,11 +271,11 @@ pub(super) async fn next<T>(
         }
     }
     let silence = LOOK * patience;
-    Err(Refused::Elsewhere(Error::new(Kind::Unavailable, format!("does not answer for {silence:?}"))))
+    Err(Refused::Elsewhere(Error::new(Kind::Unavailable, format!("no response for {silence:?}"))))
 }
 
-/// The nodes that should have a replica, those first that not everybody asks first; then, if all are wanted, the others: a
-/// replica that moves is still where it was.
+/// Returns the nodes in a group's placement, rotated by group id to spread load. With `all` the other nodes follow,
+/// because a moving replica may still be on its old node.
 pub(super) fn nodes_of(state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
     let placed = state.groups.get(&group);
     let mut nodes: Vec<NodeId> = placed.iter().flat_map(|placement| placement.replicas.values().copied()).collect();
@@ -298,19 +299,19 @@ async fn sleep(all: Duration, budget: &QueryBudget) -> Result<(), Error> {
     Ok(())
 }
 
-/// What a failure says about asking others.
+/// Classifies a failure by whether another node is worth trying.
 fn refused(node: NodeId, group: GroupId, failure: &crate::proto::v1::Failure) -> Refused {
     use crate::proto::v1::failure::Kind as Wire;
     let error = |kind| Error::new(kind, failure.message.clone());
     match failure.kind() {
         Wire::NotFound => Refused::Elsewhere(error(Kind::NotFound)),
-        // A node that is broken, as one whose disk fails says until it ends, is not the only one.
+        // An internal error, such as a failing disk, affects only that node.
         Wire::Unavailable | Wire::NotLeader | Wire::Unknown | Wire::Internal => {
             Refused::Elsewhere(error(Kind::Unavailable))
         }
-        // What it has to say about limits is about this query or that node, not about a replica.
+        // A limit error concerns this query or that node, not a replica.
         Wire::Limited => Refused::Everywhere(Error::new(Kind::Limited, failure.message.clone())),
-        // What this node asks for is never wrong.
+        // This node built the request, so a rejection is an internal error.
         Wire::Invalid | Wire::StaleEpoch => {
             let what = format!("node {node} refuses to read {}: {}", group.name(), failure.message);
             Refused::Everywhere(Error::new(Kind::Internal, what))

@@ -1,17 +1,16 @@
-//! Finished steps of range queries, kept so that later queries evaluate only what they lack.
+//! Caches finished steps of range queries, so that later queries evaluate only the missing steps.
 //!
-//! *Invariants:* an answer with steps from here is the one that an evaluation of all steps would give, bit for bit. A query
-//! that fails in parts is evaluated as a whole. All that is kept takes at most `query.results_cache_bytes`, one query's
-//! steps at most a quarter of that.
+//! *Invariants:* a result that uses cached steps is bit-identical to a full evaluation. If a sub-range fails, the full
+//! range is evaluated. The cache uses at most `query.results_cache_bytes`, and one query at most a quarter of that.
 //!
-//! *Why kept steps stay true:* [`Settled`] is read before the evaluation, and only steps that read nothing after its
-//! `until` are kept: whatever may still be accepted, by heads that know the tenant, is later. What would change the past
-//! nevertheless (a shard new to the tenant, blocks that come or go otherwise than by a flush, which only moves samples)
-//! changes its `history`: steps are used under the very history they were kept under, which never comes back.
+//! *Why cached steps stay valid:* [`Settled`] is read before evaluation, and only steps that read nothing after its
+//! `until` are cached. Heads that already hold the tenant accept only later samples. Anything else that changes the
+//! past changes `history`: the tenant's first write to a shard, or blocks added or removed other than by a flush, which
+//! only moves samples. Steps are used only under the history they were cached under, and a history never recurs.
 //!
-//! *Why a step is the same whatever the range:* `promql::stepwise`.
+//! *Why a step does not depend on the range:* `promql::stepwise`.
 //!
-//! *Not here:* evaluating (`query::frontend`), how far samples are settled (`query::settled`).
+//! *Not here:* evaluation (`query::frontend`), which samples are settled (`query::settled`).
 
 pub mod cover;
 pub mod extent;
@@ -35,25 +34,23 @@ use cover::{Run, Usable, cover};
 use extent::{Extent, Part, Raster, Said, Steps, join};
 use lru::Lru;
 
-/// Most steps of an extent: no query over HTTP can ask for more.
+/// Maximum steps per extent, the same as the HTTP API's limit per query.
 const MOST_STEPS: i64 = 11_000;
-/// Most extents of a key.
+/// Maximum extents per key.
 const MOST_EXTENTS: usize = 8;
-/// Of the cache one key may take one part in so many.
+/// One key may use the cache's capacity divided by this.
 const SHARE: usize = 4;
 
-/// Queries whose steps are the same.
+/// Identifies queries that can share steps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// Whose samples.
     pub tenant: TenantId,
-    /// The query as the printer writes it.
+    /// The query in canonical form.
     pub query: Box<str>,
-    /// Where steps may lie.
     pub raster: Raster,
     /// How far back instant selectors look, milliseconds.
     pub lookback: i64,
-    /// Most series that such a query may read: with another limit it may have no answer.
+    /// The tenant's series limit: under a different limit the query might fail.
     pub most_series: u64,
 }
 
@@ -63,16 +60,15 @@ impl Key {
     }
 }
 
-/// A range query that may be answered from here.
+/// A cacheable range query.
 #[derive(Debug)]
 pub struct Asked {
-    /// What it has in common with others.
     pub key: Key,
-    /// As it was written.
+    /// The query as the client wrote it.
     pub text: Arc<str>,
-    /// Its steps; two at least.
+    /// Has at least two steps.
     pub grid: StepGrid,
-    /// How far behind a step its samples may lie, milliseconds.
+    /// How far after its own time a step may read samples, in milliseconds.
     pub reach: i64,
 }
 
@@ -91,20 +87,18 @@ impl Asked {
     }
 }
 
-/// What is kept of a key.
 #[derive(Debug)]
 struct Kept {
     history: History,
     extents: Vec<Arc<Extent>>,
 }
 
-/// The cache.
 pub struct ResultsCache {
     kept: Mutex<Lru<Key, Arc<Kept>>>,
     metrics: Metrics,
 }
 
-/// Evaluates steps of the query.
+/// Evaluates the query over a sub-range.
 pub type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> + 'a;
 
 impl ResultsCache {
@@ -113,7 +107,7 @@ impl ResultsCache {
         Self { kept: Mutex::new(Lru::new(capacity)), metrics }
     }
 
-    /// Answers a query, evaluating what is not here, and keeps what is settled of it. `settled` was read before.
+    /// Runs a query: evaluates the missing steps and caches the settled ones. `settled` must have been read beforehand.
     pub fn answer(
         &self,
         asked: &Asked,
@@ -142,13 +136,13 @@ impl ResultsCache {
         Ok(result)
     }
 
-    /// Keeps the settled steps of an answer.
+    /// Caches the settled steps of a result.
     fn keep(&self, asked: &Asked, settled: Settled, result: &QueryResult) {
         let QueryValue::Matrix(series) = &result.value else { return };
         let all = asked.steps();
         let steps = Steps { last: all.last.min(asked.settled(settled)), ..all };
         let said = !result.annotations.is_empty();
-        // Of an annotation it is not known which step it is about.
+        // Annotations are not tied to steps, so an annotated result is cached entirely or not at all.
         if result.stats.entangled || steps.count() < 2 || (said && steps != all) {
             return;
         }
@@ -176,13 +170,13 @@ impl ResultsCache {
     }
 }
 
-/// Which steps of extents may answer a query now.
+/// Returns the steps of each extent that the query may use now.
 fn usable(asked: &Asked, settled: Settled, extents: &[Arc<Extent>]) -> Vec<Usable> {
     let (all, until) = (asked.steps(), asked.settled(settled));
     let of = |(at, extent): (usize, &Arc<Extent>)| {
         let settled = Steps { last: extent.steps.last.min(until), ..extent.steps };
         let fits = match &extent.said {
-            // Positions point into the text.
+            // Annotation positions refer to the exact query text.
             Some(said) => said.text == asked.text && all.contains(extent.steps) && settled == extent.steps,
             None => !settled.clip(all).is_empty(),
         };
@@ -191,7 +185,7 @@ fn usable(asked: &Asked, settled: Settled, extents: &[Arc<Extent>]) -> Vec<Usabl
     extents.iter().enumerate().filter_map(of).collect()
 }
 
-/// The answer from extents and from evaluations of what they lack; `None` if only an evaluation of all steps can tell.
+/// Assembles the result from extents and evaluated gaps. Returns `None` if the full range must be evaluated instead.
 fn put_together(
     asked: &Asked,
     extents: &[Arc<Extent>],
@@ -223,7 +217,7 @@ fn put_together(
                     annotations
                 }
                 Err(e @ QueryError::Eval(EvalError::Cancelled | EvalError::TimedOut)) => return Err(e),
-                // What is wrong, and with which step, an evaluation of all steps may say otherwise.
+                // A full evaluation may report a different error, or at a different step.
                 _ => return Ok(None),
             },
         };
@@ -241,10 +235,10 @@ fn put_together(
     Ok(Some(QueryResult { value: QueryValue::Matrix(join(&parts)), annotations, stats }))
 }
 
-/// The extents of a key when a new one, which takes at most `limit` bytes, has come: those it touches are joined with it.
+/// Adds `new`, of at most `limit` bytes, to a key's extents and joins it with those it touches.
 fn with_new(asked: &Asked, before: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
     let (joined, mut others): (Arc<Extent>, Vec<Arc<Extent>>) = match &new.said {
-        // What was said is about the extent as it is. Equal steps can only be from a query that ran at the same time.
+        // Annotations cover the exact extent, so it is not joined. Equal steps can only come from a concurrent query.
         Some(_) => (Arc::clone(&new), before.iter().filter(|e| e.steps != new.steps).cloned().collect()),
         None => {
             let touches = |e: &&Arc<Extent>| e.said.is_none() && e.steps.touches(new.steps);
@@ -254,7 +248,7 @@ fn with_new(asked: &Asked, before: &[Arc<Extent>], new: Arc<Extent>, limit: usiz
     };
     let joined = if joined.bytes() > limit { new } else { joined };
     let mut bytes = joined.bytes();
-    // The longest ones are worth most.
+    // Prefer the longest extents.
     others.sort_by_key(|e| std::cmp::Reverse(e.steps.count()));
     others.truncate(MOST_EXTENTS - 1);
     others.retain(|e| {
@@ -266,7 +260,7 @@ fn with_new(asked: &Asked, before: &[Arc<Extent>], new: Arc<Extent>, limit: usiz
     others
 }
 
-/// `new` with what extents next to it have before and behind it.
+/// Extends `new` with the earlier and later steps of adjacent extents.
 fn joined(asked: &Asked, new: &Extent, near: &[&Arc<Extent>]) -> Extent {
     let own = new.steps;
     let before = near.iter().filter(|e| e.steps.first < own.first).min_by_key(|e| e.steps.first);
@@ -279,7 +273,7 @@ fn joined(asked: &Asked, new: &Extent, near: &[&Arc<Extent>]) -> Extent {
         parts.push(Part { series: &behind.series, times });
     }
     if let Some(before) = before {
-        // The oldest steps go: dashboards follow the present.
+        // Drop the oldest steps, because dashboards move forward in time.
         steps.first = before.steps.first.max(steps.last.saturating_sub(MOST_STEPS - 1)).min(own.first);
         let times = asked.times(Steps { first: steps.first, last: own.first - 1 });
         parts.insert(0, Part { series: &before.series, times });

@@ -1,9 +1,9 @@
-//! Finds names that look like what somebody typed, as Prometheus' search API scores them.
+//! Fuzzy search over names, scored like Prometheus' search API.
 //!
-//! *Invariants:* scores lie between 0 and 1; 1 is a name that begins with the term (or is it). Several terms are
-//! alternatives: the best score counts.
+//! *Invariants:* scores lie between 0 and 1; a name that starts with the term scores 1. Several terms are alternatives,
+//! and the best score counts.
 //!
-//! *Not here:* where the names come from (`query::lookup`), the lines of an answer (`api::http::search`).
+//! *Not here:* listing the names (`query::lookup`), the response format (`api::http::search`).
 //!
 //! Source: Prometheus `web/api/v1/search_filters.go`, `util/strutil`.
 
@@ -15,47 +15,42 @@ use crate::error::Error;
 /// How a name is compared with a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Algorithm {
-    /// All characters of the term occur in order; runs of them score high, gaps cost.
+    /// All characters of the term occur in order; consecutive matches raise the score and gaps lower it.
     Subsequence,
-    /// Substrings, and names that are similar by the measure of Jaro and Winkler.
+    /// Substring match, or Jaro-Winkler similarity.
     JaroWinkler,
 }
 
-/// Order of what is found.
+/// Sort order of the results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// By name.
+    /// Ascending by name.
     Ascending,
-    /// By name, last first.
+    /// Descending by name.
     Descending,
     /// Best score first, then by name.
     Score,
 }
 
-/// What is searched for.
 #[derive(Debug, Clone)]
 pub struct Search {
-    /// Alternatives; none accepts everything.
+    /// Alternative terms; an empty list matches every name.
     pub terms: Vec<String>,
-    /// How they are compared.
     pub algorithm: Algorithm,
-    /// Least score of a name that is only similar.
+    /// Minimum score of a fuzzy match.
     pub threshold: f64,
-    /// Whether upper and lower case differ.
     pub case_sensitive: bool,
 }
 
-/// A name that was found.
+/// A matching name and its score.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Hit {
-    /// The name.
     pub name: String,
-    /// How well it fits.
     pub score: f64,
 }
 
 impl Search {
-    /// The first `limit` of the names that fit, and whether there are more; `budget` may stop it between names.
+    /// Returns the first `limit` matches and whether there are more. Checks `budget` for cancellation between names.
     pub fn pick(
         &self,
         names: BTreeSet<String>,
@@ -72,7 +67,7 @@ impl Search {
         match order {
             Order::Ascending => {}
             Order::Descending => hits.reverse(),
-            // They came by name, and a stable sort leaves equal ones so.
+            // The input is sorted by name, and the stable sort keeps that order for equal scores.
             Order::Score => hits.sort_by(|a, b| b.score.total_cmp(&a.score)),
         }
         let more = hits.len() > limit;
@@ -84,7 +79,7 @@ impl Search {
         if self.case_sensitive { text.chars().collect() } else { text.to_lowercase().chars().collect() }
     }
 
-    /// The best score of all terms, if any accepts the name.
+    /// The best score among the terms that match the name.
     fn score(&self, terms: &[Vec<char>], name: &str) -> Option<f64> {
         if terms.is_empty() {
             return Some(1.0);
@@ -109,8 +104,8 @@ impl Search {
     }
 }
 
-/// 0 if the term's characters do not occur in order. From each place where it may begin it is followed greedily: squares
-/// of the runs' lengths, less a share of the text for what lies before and between them, and half of one for the rest.
+/// Scores 0 unless the term's characters occur in order. Matches greedily from each possible start and sums the squared
+/// run lengths, minus the fraction of the text skipped before and between runs, and half the fraction after them.
 fn subsequence(term: &[char], text: &[char]) -> f64 {
     let (Some(first), Some(last_start)) = (term.first(), text.len().checked_sub(term.len())) else { return 0.0 };
     let share = 1.0 / text.len() as f64;
@@ -126,7 +121,7 @@ fn subsequence(term: &[char], text: &[char]) -> f64 {
             (at, matched, end) = (at + run, matched + run, at + run);
         }
         if matched < term.len() {
-            // What cannot be completed from here cannot be from further on.
+            // If the term does not match from this start, it cannot match from a later one.
             break;
         }
         score -= (text.len() - end) as f64 * share * 0.5;
@@ -183,7 +178,7 @@ mod tests {
     #[test]
     fn runs_score_and_gaps_cost() {
         let score = |term: &str, text: &str| subsequence(&chars(term), &chars(text));
-        // One gap of one in five, and two trailing at half: (1 + 1 − 1/5 − 2/10) / 4.
+        // Of five characters, one is skipped and two trail at half cost: (1 + 1 − 1/5 − 2/10) / 4.
         assert!((score("ac", "abcde") - 0.4).abs() < 1e-12);
         assert!((score("bc", "abcde") - (4.0 - 0.2 - 0.2) / 4.0).abs() < 1e-12);
         assert_eq!((score("ca", "abc"), score("abcd", "abc"), score("é", "e")), (0.0, 0.0, 0.0));

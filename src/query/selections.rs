@@ -1,25 +1,25 @@
-//! What the queries of a batch have selected: rules of a group often read the same series.
+//! Caches selections within a query batch: the rules of a group often read the same series.
 //!
-//! *Invariants:* what is kept is read by nobody, only its forks are. It is as old as the batch, whose queries all see at least what was
-//! acknowledged before that.
+//! *Invariants:* cached cursors are never read, only forked. The cache lives as long as the batch, whose queries all
+//! see at least the writes acknowledged before it began.
 //!
-//! *Not here:* queries of clients, which select anew.
+//! *Not here:* client queries, which always select afresh.
 
 use parking_lot::Mutex;
 
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
 
-/// Series by what was asked for.
+/// Selected series by request.
 #[derive(Default)]
 pub(super) struct Selections(Mutex<Vec<(SelectRequest, SeriesSet)>>);
 
 impl Selections {
-    /// What was found for an equal request.
+    /// Returns a fork of the series cached for an equal request.
     pub(super) fn find(&self, request: &SelectRequest) -> Option<SeriesSet> {
         self.0.lock().iter().find(|(known, _)| known == request).map(|(_, found)| fork(found))
     }
 
-    /// Keeps what was found, and gives it.
+    /// Caches `found` and returns a fork of it.
     pub(super) fn keep(&self, request: &SelectRequest, found: SeriesSet) -> SeriesSet {
         let given = fork(&found);
         self.0.lock().push((request.clone(), found));

@@ -1,11 +1,13 @@
-//! Cuts parts out of this node's heads for other nodes.
+//! Serves parts of this node's heads to other nodes.
 //!
-//! *Invariants:* a part holds everything acknowledged before it was asked for: the replica waits for a read index before
-//! it is cut. Flush floor and table version are those of the moment when the cut is done: a window that was flushed
-//! meanwhile may be in both. Writers go first between short pieces of the cut. What is cut counts for the node's queries
-//! until it is sent; an asker that goes away ends it.
+//! *Invariants:*
+//! - The replica waits for a read index first, so a part includes every write acknowledged before the request.
+//! - Flush floor and table version are read after extraction, so a window flushed meanwhile may be in both part and
+//!   table.
+//! - Extraction yields the lock to writers at short intervals, and is cancelled if the caller disconnects.
+//! - A part is charged to the node's query budget until it is sent.
 //!
-//! *Not here:* asking (`query::remote`), the connection (`api::grpc`).
+//! *Not here:* the client (`query::remote`), the connection (`api::grpc`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,27 +32,26 @@ use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::raft::GroupId;
 
-/// How long a replica may take to know what was acknowledged before. Whoever asks goes on to another one, and comes back.
+/// Timeout for the read index. The caller then tries another replica, and may retry this one later.
 const READ_INDEX: Duration = Duration::from_secs(2);
 
-/// Gives other nodes parts of the heads of this one; clones share what they may take.
+/// Serves `ReadHead` requests. Clones share the budget and permits.
 #[derive(Clone)]
 pub struct HeadServer {
     shards: Shards,
-    /// Bytes of all queries of the node.
     node: Arc<NodeBudget>,
-    /// How many parts are cut at the same time.
+    /// Limits concurrent extractions.
     places: Arc<Places>,
 }
 
-/// A part and what it counts for.
+/// An extracted part and the budget it is charged to.
 struct Served {
     part: HeadPart,
     floors: HeadFloors,
     budget: QueryBudget,
 }
 
-/// Stops the cutting when nobody waits for it any more.
+/// Cancels the extraction when its request is dropped.
 struct CancelOnDrop(CancelToken);
 
 impl Drop for CancelOnDrop {
@@ -60,17 +61,17 @@ impl Drop for CancelOnDrop {
 }
 
 impl HeadServer {
-    /// Serves the heads of `shards`, `concurrency` at a time; the nodes that ask bound how many wait.
+    /// Serves up to `concurrency` requests at a time. The queue is limited only by the requesting nodes.
     pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
         Self { shards, node, places: Places::new(concurrency, usize::MAX) }
     }
 
-    /// What all of them together may hold, and the node's queries with them.
+    /// The node's memory budget, shared with its queries.
     pub fn budget(&self) -> &Arc<NodeBudget> {
         &self.node
     }
 
-    /// The pieces of what is asked for; the last one may be a failure.
+    /// Streams the requested part. The last piece may carry a failure.
     pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, HeadPiece> {
         let own = self.clone();
         let pieces = async move {
@@ -89,7 +90,7 @@ impl HeadServer {
         let max_bytes = request.max_bytes;
         let asked = Asked::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
         let index = tokio::time::timeout(READ_INDEX, shard.group.read_index()).await;
-        let late = |_| Error::new(Kind::Unavailable, format!("{} has no leader that answers", group.name()));
+        let late = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
         index.map_err(late)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         let place = self.places.take(&asked.tenant).await?;
         let cancel = CancelToken::default();
@@ -99,7 +100,7 @@ impl HeadServer {
             let _place = place;
             cut(&shard, &asked, budget)
         });
-        cutting.await.map_err(|e| Error::new(Kind::Internal, format!("cut a part of a head: {e}")))?
+        cutting.await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
     }
 }
 
@@ -114,7 +115,7 @@ fn cut(shard: &Shard, asked: &Asked, budget: QueryBudget) -> Result<Served, Erro
         let table_version = ledger.tables.get(asked.tenant.as_str()).copied();
         (part, HeadFloors { flushed: ledger.flushed, table_version, sealed: ledger.sealed })
     };
-    // What patterns found is worth nothing once they gave up.
+    // A cancelled regex matcher returns unreliable matches.
     budget.check()?;
     Ok(Served { part, floors, budget })
 }
@@ -127,7 +128,7 @@ impl Served {
             let _until_sent = &budget;
             match piece {
                 Ok(data) => HeadPiece { floors: floors.take(), ..pack(data) },
-                Err(e) => failure(&Error::new(Kind::Internal, format!("write a part of a head: {e}"))),
+                Err(e) => failure(&Error::new(Kind::Internal, format!("encode head part: {e}"))),
             }
         })
     }
@@ -137,7 +138,7 @@ fn failure(e: &Error) -> HeadPiece {
     HeadPiece { failure: Some(failure_of(e)), ..HeadPiece::default() }
 }
 
-/// An error as another node gets it.
+/// Converts an error to its wire form.
 pub(super) fn failure_of(e: &Error) -> Failure {
     let kind = match e.kind {
         Kind::Unavailable | Kind::Cancelled => FailureKind::Unavailable,
@@ -149,7 +150,7 @@ pub(super) fn failure_of(e: &Error) -> Failure {
     Failure { kind: kind.into(), message: e.message.clone(), ..Failure::default() }
 }
 
-/// Asks nodes through their connections, and this one without.
+/// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
 pub fn ask_through(peers: Peers, here: HeadServer) -> AskNode {
     Arc::new(move |node, request| {
         if peers.me().is_some_and(|me| me.node == node) {

@@ -1,9 +1,9 @@
-//! Up to when a tenant's samples are final.
+//! Determines the time up to which a tenant's samples are final.
 //!
-//! *Invariants:* what a read that begins after [`Leaf::settled`] finds at or before `until` is all there will ever be, as
-//! long as `history` stays the same. A history that is over does not come back, and within one `until` only grows.
+//! *Invariants:* a read that starts after [`Querier::settled`] sees the final set of samples at or before `until`, as
+//! long as `history` is unchanged. A history never recurs, and within one history `until` only grows.
 //!
-//! *Not here:* what is made of it (`query::results_cache`), refusing late samples (`head::append`).
+//! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
 use super::budget::QueryBudget;
 use super::heads::{Ask, HeadRead};
@@ -14,14 +14,15 @@ use crate::ingest::backfill::{oldest_in_heads, reach_of_leaders_ms};
 use crate::meta::protocol;
 use crate::model::{Matcher, TenantId};
 
-/// What a tenant's settled samples stand on.
+/// Changes whenever a tenant's settled samples may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct History {
-    /// The newest epoch: its shards take a tenant's first sample of any age.
+    /// The newest epoch: its shards accept a tenant's first sample at any age.
     pub epoch: u64,
-    /// Shards whose head does not know the tenant: each would still take any sample, and is one less then. They never forget one.
+    /// Number of shards whose head has not seen the tenant and would accept a sample of any age. Heads never forget a
+    /// tenant, so such a write lowers this number for good.
     pub open: usize,
-    /// The version of the tenant's table that last changed its past.
+    /// The last table version that changed the tenant's past samples.
     pub table: Option<u64>,
 }
 
@@ -30,7 +31,7 @@ pub struct History {
 pub struct Settled {
     /// Samples up to this time are final, milliseconds.
     pub until: i64,
-    /// As long as this holds.
+    /// `until` is valid only while this is unchanged.
     pub history: History,
 }
 
@@ -45,11 +46,11 @@ impl Leaf {
         let table = self.history(tenant, &heads).await?;
         let known = || heads.iter().filter_map(|head| head.found);
         let late = reach_of_leaders_ms(&self.config.limits_of(tenant));
-        // A head takes what is as late as the limit says, and nothing that is later. A newest sample that is ahead of the present
-        // makes nothing late (`Shard::lateness`).
+        // A head accepts samples up to the lateness limit behind its newest one. A newest sample in the future does not
+        // move that limit past the present (`Shard::lateness`).
         let newest = known().map(|newest| newest.min(now)).min();
         let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(late).saturating_sub(1));
-        // Older samples come through the table only, and thereby change the history.
+        // Older samples can only be written directly to the table, which changes the history.
         let is_judged = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if is_judged { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();

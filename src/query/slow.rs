@@ -1,9 +1,9 @@
-//! The log of slow queries: one structured line for each that took longer than `query.slow_log_threshold`.
+//! The slow-query log: one structured line per query that exceeds `query.slow_log_threshold`.
 //!
-//! *Invariants:* a line is bounded in length whatever the query. A query is logged however it ended: the client that gave
-//! up is the one who asks why.
+//! *Invariants:* line length is limited, whatever the query. Failed and abandoned queries are logged too, because they
+//! are the ones users investigate.
 //!
-//! *Not here:* figures of all queries (`query::metrics`).
+//! *Not here:* query metrics (`query::metrics`).
 
 use std::time::Duration;
 
@@ -13,18 +13,17 @@ use crate::config::LiveConfig;
 use crate::model::StepGrid;
 use crate::promql::exec::Times;
 
-/// Most bytes of a query's text in a line.
+/// Maximum logged length of a query or error message.
 const TEXT_BYTES: usize = 4096;
 
-/// Writes the log.
 #[derive(Clone)]
 pub struct SlowLog {
-    /// Says from how long on a query is logged.
+    /// Provides the reloadable threshold.
     pub config: LiveConfig,
 }
 
 impl SlowLog {
-    /// Logs a query that took long.
+    /// Logs the query if its duration reached the threshold.
     pub fn note(&self, active: &Active, took: Duration, ended: Ended<'_>) {
         let threshold = self.config.slow_log_threshold();
         if threshold.is_zero() || took < threshold {
@@ -70,7 +69,7 @@ impl SlowLog {
     }
 }
 
-/// The beginning of a text that is too long for a line.
+/// Truncates `text` to the limit, at a character boundary.
 fn shortened(text: &str) -> &str {
     &text[..text.floor_char_boundary(TEXT_BYTES)]
 }

@@ -1,9 +1,9 @@
-//! What a tenant's recent series are made of: which metrics and labels there are most of.
+//! Cardinality statistics of a tenant's series in the heads.
 //!
-//! *Invariants:* a series is in one shard only, so numbers of series add up; values of a label are counted once however
-//! many shards know them.
+//! *Invariants:* a series is in only one shard, so series counts add up. A label value is counted once, however many
+//! shards hold it.
 //!
-//! *Not here:* series of blocks alone: they cost no memory.
+//! *Not here:* series that exist only in blocks, which use no memory.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -23,17 +23,15 @@ use crate::head::{HeadReader, Want};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::store::catalog::snapshot::Block;
 
-/// A name and its number.
+/// A name and its count.
 pub type Ranked = (String, u64);
 
-/// Figures of the heads of one tenant.
+/// Head statistics of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Statistics {
-    /// Series.
     pub series: u64,
     /// Distinct pairs of label name and value.
     pub label_pairs: u64,
-    /// Chunks.
     pub chunks: u64,
     /// From the oldest sample of the heads to the newest of the tenant, milliseconds.
     pub range: Option<TimeRange>,
@@ -50,17 +48,16 @@ pub struct Statistics {
 /// Values of one label name, with the number of series of each.
 pub type Values = HashMap<String, u64, FixedState>;
 
-/// Series by label name and value.
+/// Series counts by label name and value.
 #[derive(Debug, Default)]
 pub struct LabelCounts {
-    /// Series of the selection.
+    /// Number of matching series.
     pub series: u64,
-    /// By name and value.
     pub names: HashMap<String, Values, FixedState>,
 }
 
 impl LabelCounts {
-    /// Adds what a head knows; its series are in no other.
+    /// Adds the counts of one head, whose series are in no other head.
     fn add(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher], budget: &QueryBudget) -> Result<(), Error> {
         let mut held = Held::new(budget);
         let pairs = head.label_pairs(&giving_up(matchers, budget), |bytes| held.charge(bytes as u64))?;
@@ -83,7 +80,7 @@ impl LabelCounts {
 }
 
 impl Leaf {
-    /// The figures of a tenant, with the `top` first of each list.
+    /// Returns a tenant's statistics, with the `top` entries of each list.
     pub async fn statistics(&self, tenant: &TenantId, top: usize, budget: &QueryBudget) -> Result<Statistics, Error> {
         let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Counts));
         let mut out = Statistics::default();
@@ -104,7 +101,7 @@ impl Leaf {
         Ok(out)
     }
 
-    /// Series of the heads that fulfil all matchers, by label name and value.
+    /// Counts the matching series in the heads by label name and value.
     pub async fn label_counts(
         &self,
         tenant: &TenantId,
@@ -135,7 +132,7 @@ fn rank(labels: &HashMap<String, Values, FixedState>, top: usize, out: &mut Stat
     out.values_by_label = each(&|_, values| values.len() as u64);
     out.bytes_by_label = each(&|_, values| values.iter().map(|(value, n)| value.len() as u64 * n).sum());
     let metrics = labels.get(METRIC_NAME).into_iter().flatten();
-    // Texts are made for those that are shown only.
+    // Allocate strings only for the entries returned.
     let metrics = highest(metrics.map(|(value, n)| (value, *n)), top).into_iter();
     out.series_by_metric = metrics.map(|(value, n)| (value.clone(), n)).collect();
     let pairs = labels.iter().flat_map(|(name, values)| values.iter().map(move |(value, n)| ((name, value), *n)));
@@ -143,11 +140,11 @@ fn rank(labels: &HashMap<String, Values, FixedState>, top: usize, out: &mut Stat
     out.series_by_pair = pairs.map(|((name, value), n)| (format!("{name}={value}"), n)).collect();
 }
 
-/// The `top` with the highest numbers, highest first, then by name.
+/// Returns the `top` entries by descending count, then by name.
 pub fn highest<K: Ord>(all: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
     let mut heap = BinaryHeap::with_capacity(top + 1);
     for (key, n) in all {
-        // The lowest comes off first.
+        // The heap pops the lowest count first.
         heap.push((Reverse(n), key));
         if heap.len() > top {
             heap.pop();

@@ -1,8 +1,8 @@
-//! Says to the ingest path what is stored of a tenant.
+//! Gives the ingest path read access to a tenant's stored samples.
 //!
-//! *Invariants:* everything that was acknowledged before a question is counted, wherever it is by now.
+//! *Invariants:* a read sees every write acknowledged before it, whether in a head or in a block.
 //!
-//! *Not here:* what is late (`ingest::backfill`).
+//! *Not here:* classifying late samples (`ingest::backfill`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,16 +19,15 @@ use crate::model::{Batch, Columns, Labels, METRIC_NAME, Matcher, TenantId, TimeR
 use crate::promql::exec::control::CancelToken;
 use crate::promql::source::SelectRequest;
 
-/// Up to so many series are looked for by all of their labels; more of them by the names of their metrics.
+/// Up to this many series are selected by their full label sets; more are selected by metric name.
 const FEW_SERIES: usize = 10;
 
 /// Reads heads and tables.
 pub struct StoredReader {
-    /// Which it reads.
     pub leaf: Arc<Leaf>,
     /// The budget of all queries of the node.
     pub node: Arc<NodeBudget>,
-    /// Most bytes of one question.
+    /// Memory limit per read.
     pub max_bytes: u64,
 }
 
@@ -46,7 +45,7 @@ impl StoredSamples for StoredReader {
 
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64> {
         let horizon = self.leaf.tables.horizons().get(tenant)?;
-        // Somebody else's files may hold anything.
+        // Files from an external writer have no known time range.
         Some(horizon.newest_ms).filter(|newest| *newest != i64::MAX)
     }
 
@@ -64,12 +63,12 @@ impl Leaf {
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
         let heads = self.read_heads(&here, ask, budget, newest).await?;
         let in_table = self.newest_in_table(tenant, &heads).await?;
-        // A tenant that a head knows by its metadata only has no sample there.
+        // A head that holds only metadata of the tenant reports `i64::MIN`.
         let found = heads.iter().filter_map(|head| head.found).chain(in_table).filter(|t| *t != i64::MIN);
         Ok(found.max())
     }
 
-    /// What is stored from the first to the last of some samples, of their series.
+    /// Reads the stored samples of the series in `samples`, over the time range of that batch.
     async fn stored_at(&self, tenant: &TenantId, samples: &Batch, budget: &QueryBudget) -> Result<Stored, Error> {
         let (mut stored, mut piece) = (Stored::default(), Columns::default());
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(stored) };
@@ -89,7 +88,7 @@ impl Leaf {
         for matchers in selectors {
             let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
             for mut series in self.select(&here, tenant, &request, budget).await?.series {
-                // One with more labels than another fulfils the matchers of both.
+                // A series whose labels are a superset of another's matches both selectors.
                 if let Some(hash) = wanted.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
                     series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut piece)?;
                 }

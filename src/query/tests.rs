@@ -1,4 +1,4 @@
-//! Jobs: who is listed, who waits, who is stopped, and what stays held. Heads of several epochs.
+//! Tests of job listing, queueing, cancellation and memory accounting, and of reads across epochs.
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -28,7 +28,6 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::raft::{self, Bootstrap, Host, HostOptions, ReplicaId, StateMachine};
 use crate::store::{self, Bucket, Tables};
 
-/// What a node with these shards answers from.
 fn leaf(shards: Shards, meta: Views, registry: &mut Registry) -> Leaf {
     let bucket = Bucket::open("memory://").unwrap();
     let blocks = Blocks::new(Arc::clone(bucket.store()), 1 << 20);
@@ -37,7 +36,7 @@ fn leaf(shards: Shards, meta: Views, registry: &mut Registry) -> Leaf {
     Leaf { shards, tables, meta, recent: None, blocks, config: Default::default(), remote, evaluate: None }
 }
 
-/// Queries of a node that holds nothing, of which one runs at a time.
+/// A query frontend with no data and a concurrency of one.
 fn queries(timeout: Duration) -> (Arc<Queries>, Registry) {
     let mut registry = Registry::default();
     let leaf = leaf(Shards::default(), meta::Machine::new().1, &mut registry);
@@ -70,7 +69,7 @@ fn instant(text: &str) -> QueryRequest {
     QueryRequest { tenant, sources: Vec::new(), text, times, timeout, lookback_ms, count_samples, no_cache, partial }
 }
 
-/// A job that says when it works and goes on when told.
+/// A running job that blocks until it is released.
 struct Held {
     release: mpsc::Sender<()>,
     task: tokio::task::JoinHandle<Result<(), Error>>,
@@ -103,7 +102,7 @@ async fn a_cancelled_query_is_answered_at_once_and_keeps_its_place_until_it_ends
     active.cancel();
     assert_eq!(held.task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
     drop(active);
-    // Its thread still works: the next one waits, and can be cancelled too.
+    // The thread still holds the permit, so the next query waits and can be cancelled too.
     let own = Arc::clone(&queries);
     let second = tokio::spawn(async move { own.run(instant("vector(1)")).await });
     let waiting = loop {
@@ -182,7 +181,7 @@ async fn a_node_that_stops_ends_its_queries_and_waits_for_their_threads() {
     let asked = tokio::spawn(async move {
         let work = move |leaf: &Arc<Leaf>, active: &Arc<Active>, handle: &tokio::runtime::Handle| {
             working.send(()).unwrap();
-            // What a read from a bucket that is away looks like.
+            // Simulates a read from an unavailable bucket.
             let source = leaf.source(active);
             handle.block_on(source.unless_ended(std::future::pending::<Result<(), Error>>()))
         };
@@ -194,7 +193,7 @@ async fn a_node_that_stops_ends_its_queries_and_waits_for_their_threads() {
     assert_eq!(asked.await.unwrap().unwrap_err().kind, Kind::Cancelled);
 }
 
-/// What a node answers from that has a shard of each of three epochs, where meta knows the second one.
+/// A querier with one shard in each of three epochs, while meta is at the second.
 async fn leaf_of_epochs() -> (Leaf, Host) {
     let mut registry = Registry::default();
     let (disk, rng) = (Arc::new(SimDisk::new(1)), Arc::new(SeededRng::new(1)));
@@ -227,7 +226,7 @@ async fn leaf_of_epochs() -> (Leaf, Host) {
 async fn a_shard_of_an_epoch_that_is_over_is_not_waited_for() {
     let (leaf, _host) = leaf_of_epochs().await;
     let here = leaf.barrier().await;
-    // The third is not known yet.
+    // The third epoch is newer than meta's, so it is not retired.
     assert_eq!([1, 2, 3].map(|epoch| here.has(shard_group(Epoch(epoch), ShardId(0)))), [false, true, true]);
 }
 

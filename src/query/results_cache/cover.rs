@@ -1,36 +1,34 @@
-//! Which steps of a query come from which extent, and which have to be evaluated.
+//! Splits a query's steps into runs that come from an extent or must be evaluated.
 //!
-//! *Invariants:* runs follow each other without gaps and cover all steps asked for. What is evaluated has at least two
-//! steps: a query of one step is an instant one to the engine, which may order and annotate it differently.
+//! *Invariants:* runs are contiguous and cover all requested steps. An evaluated run has at least two steps: the engine
+//! treats a single step as an instant query, which it may order and annotate differently.
 //!
-//! *Not here:* which extents may be used at all (`answer`).
+//! *Not here:* which extents are usable (`query::results_cache`).
 
 use super::extent::Steps;
 
-/// Most runs that are evaluated apart: each selects its series and reads its windows anew.
+/// Maximum runs evaluated separately: each selects its series and reads its windows again.
 const MOST_GAPS: usize = 3;
 
-/// Steps in a row with the same origin.
+/// Consecutive steps with the same origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// Which steps.
     pub steps: Steps,
-    /// Which extent they come from; `None` to evaluate them.
+    /// Index of the extent that holds the steps; `None` if they must be evaluated.
     pub from: Option<usize>,
 }
 
 /// Steps of an extent that may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usable {
-    /// Which of the extents.
+    /// Index of the extent.
     pub extent: usize,
-    /// Which steps.
     pub steps: Steps,
-    /// All of them or none.
+    /// Whether the steps must be used all together or not at all.
     pub whole: bool,
 }
 
-/// Divides `asked`, at least two steps, into runs.
+/// Divides `requested`, which has at least two steps, into runs.
 pub fn cover(asked: Steps, usable: &[Usable]) -> Vec<Run> {
     let mut runs = sweep(asked, usable);
     widen(&mut runs, usable);
@@ -47,7 +45,7 @@ pub fn cover(asked: Steps, usable: &[Usable]) -> Vec<Run> {
     runs
 }
 
-/// From the first step on, as far as the extent that reaches farthest.
+/// Covers the steps greedily from the first, always with the extent that reaches farthest.
 fn sweep(asked: Steps, usable: &[Usable]) -> Vec<Run> {
     let (mut runs, mut next) = (Vec::new(), asked.first);
     let offers = |u: &&Usable, step: i64| {
@@ -70,7 +68,7 @@ fn sweep(asked: Steps, usable: &[Usable]) -> Vec<Run> {
     runs
 }
 
-/// Gives every gap of one step a second one of a neighbour's.
+/// Widens every single-step gap at the expense of a neighbouring run.
 fn widen(runs: &mut Vec<Run>, usable: &[Usable]) {
     join_gaps(runs);
     let whole = |run: &Run| usable.iter().any(|u| run.from == Some(u.extent) && u.whole);
@@ -93,7 +91,7 @@ fn widen(runs: &mut Vec<Run>, usable: &[Usable]) {
     join_gaps(runs);
 }
 
-/// Makes one of gaps that follow each other.
+/// Merges adjacent gaps.
 fn join_gaps(runs: &mut Vec<Run>) {
     runs.dedup_by(|next, kept| {
         let both = next.from.is_none() && kept.from.is_none();
@@ -146,7 +144,7 @@ mod tests {
         let whole = |first, last| Usable { whole: true, ..part(0, first, last) };
         assert_eq!(covered((0, 9), &[whole(0, 5)]), [(0, 5, Some(0)), (6, 9, None)]);
         assert_eq!(covered((0, 9), &[whole(-1, 5)]), [(0, 9, None)]);
-        assert_eq!(covered((0, 9), &[whole(0, 8)]), [(0, 9, None)], "its last step would have to be given away");
+        assert_eq!(covered((0, 9), &[whole(0, 8)]), [(0, 9, None)], "the gap would need its last step");
         assert_eq!(covered((0, 9), &[whole(3, 9), part(1, 0, 4)]), [(0, 4, Some(1)), (5, 9, None)]);
     }
 

@@ -1,9 +1,9 @@
-//! Finished steps in a row, and putting some together.
+//! Extents of consecutive finished steps, and joining them.
 //!
-//! *Invariants:* steps are numbered on a [`Raster`], so that equal numbers mean equal times. Series are sorted by labels
-//! and have a sample each; samples lie on steps of the extent and ascend.
+//! *Invariants:* steps are numbered by a [`StepAlignment`], so equal numbers mean equal times. Series are sorted by
+//! labels and are not empty; their samples ascend and lie on steps of the extent.
 //!
-//! *Not here:* which extents a query uses (`cover`), how long they are kept (`lru`).
+//! *Not here:* which extents a query uses (`cover`), eviction (`lru`).
 
 use std::sync::Arc;
 
@@ -11,17 +11,16 @@ use crate::model::StepGrid;
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::result::RangeSeries;
 
-/// The times that queries of one step and alignment have in common.
+/// The evaluation times shared by queries with the same step width and phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Raster {
-    /// Distance of steps, milliseconds; positive.
+    /// Step width in milliseconds; positive.
     pub step: i64,
-    /// Time of step 0: from 0 up to the distance.
+    /// Time of step 0, in `0..step`.
     pub phase: i64,
 }
 
 impl Raster {
-    /// The raster that a grid's steps lie on.
     pub fn of(grid: StepGrid) -> Self {
         Self { step: grid.step, phase: grid.start.rem_euclid(grid.step) }
     }
@@ -36,78 +35,69 @@ impl Raster {
         self.phase.saturating_add(number.saturating_mul(self.step))
     }
 
-    /// Steps as a grid.
     pub fn grid(&self, steps: Steps) -> StepGrid {
         StepGrid { start: self.time(steps.first), end: self.time(steps.last), step: self.step }
     }
 
-    /// The steps of a grid, which has one at least.
+    /// Converts a non-empty grid to step numbers.
     pub fn steps(&self, grid: StepGrid) -> Steps {
         let first = self.number(grid.start);
         Steps { first, last: first + grid.len() as i64 - 1 }
     }
 }
 
-/// Steps in a row by their numbers, both ends inside.
+/// An inclusive range of step numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Steps {
-    /// First.
     pub first: i64,
-    /// Last; before the first if there is none.
+    /// Less than `first` if the range is empty.
     pub last: i64,
 }
 
 impl Steps {
-    /// How many.
     pub fn count(&self) -> usize {
         usize::try_from(self.last.saturating_sub(self.first).saturating_add(1)).unwrap_or(0)
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.last < self.first
     }
 
-    /// Those that are also in `other`.
+    /// Returns the intersection with `other`.
     pub fn clip(self, other: Self) -> Self {
         Self { first: self.first.max(other.first), last: self.last.min(other.last) }
     }
 
-    /// Whether all of `other` are among them.
     pub fn contains(&self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
-    /// Whether there is no step between the two that neither has.
+    /// Whether the ranges overlap or are adjacent.
     pub fn touches(&self, other: Self) -> bool {
         self.first <= other.last.saturating_add(1) && other.first <= self.last.saturating_add(1)
     }
 }
 
-/// What was said about steps: its positions point into the very text.
+/// Annotations, with the exact query text that their positions refer to.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Said {
-    /// Warnings and infos.
     pub annotations: Annotations,
-    /// The query's text.
     pub text: Arc<str>,
 }
 
-/// Finished steps.
+/// The results of consecutive finished steps.
 #[derive(Debug)]
 pub struct Extent {
-    /// Which.
     pub steps: Steps,
-    /// Their samples.
     pub series: Vec<RangeSeries>,
-    /// What was said, if anything: on which of the steps is not known.
+    /// Annotations of the extent as a whole; they cannot be attributed to single steps.
     pub said: Option<Said>,
 }
 
 impl Extent {
-    /// Heap bytes, and its own.
+    /// Inline size plus heap bytes.
     pub fn bytes(&self) -> usize {
-        // Annotations are a handful of texts with positions; two hundred bytes are a generous one.
+        // Annotations are a few short strings with positions; 200 bytes each is generous.
         let said = self.said.as_ref().map_or(0, |said| said.text.len() + 200 * said.annotations.len());
         size_of::<Self>() + said + self.series.iter().map(bytes_of).sum::<usize>()
     }
@@ -118,7 +108,7 @@ fn bytes_of(s: &RangeSeries) -> usize {
     size_of::<RangeSeries>() + s.labels.heap_bytes() + size_of::<(i64, f64)>() * s.floats.len() + histograms
 }
 
-/// Series of which the samples on some steps are wanted.
+/// A view of series restricted to a time range.
 #[derive(Debug, Clone, Copy)]
 pub struct Part<'a> {
     /// Sorted by labels.
@@ -134,7 +124,7 @@ impl<'a> Part<'a> {
         &samples[from..to.max(from)]
     }
 
-    /// Bytes that its samples take, labels (which are shared) left out.
+    /// Size of the samples in range, excluding labels, which are shared.
     pub fn bytes(&self) -> usize {
         let of = |s: &'a RangeSeries| {
             let histograms = self.within(&s.histograms);
@@ -144,7 +134,7 @@ impl<'a> Part<'a> {
     }
 }
 
-/// The series of parts that follow each other in time.
+/// Concatenates the series of slices that are consecutive in time.
 pub fn join(parts: &[Part<'_>]) -> Vec<RangeSeries> {
     let mut at = vec![0; parts.len()];
     let mut out = Vec::with_capacity(parts.iter().map(|p| p.series.len()).max().unwrap_or(0));

@@ -1,25 +1,24 @@
-//! What was used last stays: entries within a number of bytes.
+//! An LRU cache with a capacity in bytes.
 //!
-//! *Invariants:* entries take at most the capacity together, each with its key and its places in the maps.
+//! *Invariants:* the total size of the entries, including keys and map overhead, never exceeds the capacity.
 //!
-//! *Not here:* locking, what an entry is.
+//! *Not here:* locking, the contents of entries.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// What an entry takes besides key and value: places in two maps, half of them empty.
+/// Overhead per entry: slots in two half-empty maps.
 pub const ENTRY_BYTES: usize = 256;
 
-/// Entries by key.
 #[derive(Debug)]
 pub struct Lru<K, V> {
     capacity: usize,
     bytes: usize,
-    /// Grows with every use.
+    /// Logical clock, incremented on every use.
     clock: u64,
     entries: HashMap<Arc<K>, Slot<V>>,
-    /// By their last use.
+    /// Keys ordered by last use.
     used: BTreeMap<u64, Arc<K>>,
 }
 
@@ -31,7 +30,7 @@ struct Slot<V> {
 }
 
 impl<K: Hash + Eq, V: Clone> Lru<K, V> {
-    /// An empty one for `capacity` bytes.
+    /// Creates an empty cache of `capacity` bytes.
     pub fn new(capacity: usize) -> Self {
         Self { capacity, bytes: 0, clock: 0, entries: HashMap::new(), used: BTreeMap::new() }
     }
@@ -41,12 +40,12 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
         self.bytes
     }
 
-    /// Bytes of all entries may not be more than this.
+    /// Maximum total size in bytes.
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// The entry of `key`, which was used just now.
+    /// Returns the value of `key` and marks it as most recently used.
     pub fn get(&mut self, key: &K) -> Option<V> {
         let (key, slot) = self.entries.get_key_value(key)?;
         let (key, last, value) = (Arc::clone(key), slot.used, slot.value.clone());
@@ -63,8 +62,9 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
         self.used.insert(self.clock, key);
     }
 
-    /// Puts an entry of `bytes` in, in place of that of the same key. Answers what had to go: values to be dropped where
-    /// nobody waits, the one in its place first, then those that were not used for longest; and how many of the latter.
+    /// Inserts or replaces an entry of size `bytes`. Returns the removed values, for the caller to drop outside its
+    /// lock, and the number of evictions. The replaced value comes first, then the evicted ones, least recently used
+    /// first.
     pub fn insert(&mut self, key: K, value: V, bytes: usize) -> (Vec<V>, u64) {
         let mut gone: Vec<V> = self.remove(&key).into_iter().collect();
         let bytes = bytes + ENTRY_BYTES;
@@ -116,7 +116,7 @@ mod tests {
         lru.insert("a", 1, 10);
         assert_eq!(lru.insert("a", 2, 20), (vec![1], 0));
         assert_eq!((lru.get(&"a"), lru.bytes()), (Some(2), ENTRY_BYTES + 20));
-        assert_eq!(lru.insert("a", 3, 1001), (vec![2], 0), "the old one is no longer true");
+        assert_eq!(lru.insert("a", 3, 1001), (vec![2], 0), "the stale value is removed");
         assert_eq!((lru.get(&"a"), lru.bytes(), lru.used.len()), (None, 0, 0));
     }
 }

@@ -1,5 +1,5 @@
-//! What is kept, for how long it may be used, and what is evaluated anew. The bits of answers over real storage are
-//! compared in `tests/api_http/caching.rs`.
+//! Tests of which steps are cached, reused and re-evaluated. `tests/api_http/caching.rs` compares results bit for bit
+//! over real storage.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ fn asked(start: i64, end: i64) -> Asked {
     Asked { key, text: "m".into(), grid, reach: 0 }
 }
 
-/// A cache, and an engine that notes what it is asked.
+/// A cache with a fake engine that records the ranges it evaluates.
 struct Bench {
     cache: Arc<ResultsCache>,
     active: Arc<Active>,
     registry: Registry,
-    /// Series `a` has a sample on all steps, series `b` on those from here on.
+    /// Series `x` has a sample at every step, series `y` from this time on.
     second_from: i64,
     said: bool,
     entangled: bool,
@@ -52,7 +52,7 @@ impl Bench {
         }
     }
 
-    /// The steps that were evaluated (first and last of each run) for an answer, which is as it should be.
+    /// Runs a query, checks its result, and returns the first and last time of each evaluated run.
     fn ask(&mut self, asked: &Asked, settled: Settled) -> Vec<(i64, i64)> {
         self.evaluated.clear();
         let want = self.evaluate(asked.grid);
@@ -133,7 +133,7 @@ fn only_settled_steps_are_kept_and_used() {
     let mut bench = Bench::new(1 << 20);
     bench.ask(&asked(0, 100), settled(59));
     assert_eq!(bench.ask(&asked(0, 100), settled(59)), [(60, 100)]);
-    assert_eq!(bench.ask(&asked(0, 100), settled(29)), [(30, 100)], "no history takes back what it settled");
+    assert_eq!(bench.ask(&asked(0, 100), settled(29)), [(30, 100)], "only settled steps are used");
     let ahead = Asked { reach: 25, ..asked(0, 100) };
     assert_eq!(bench.ask(&ahead, settled(59)), [(40, 100)]);
     assert_eq!(bench.ask(&asked(0, 100), settled(i64::MIN)), [(0, 100)]);
@@ -158,7 +158,7 @@ fn what_was_said_goes_with_all_its_steps_and_its_text() {
     let mut bench = Bench::new(1 << 20);
     bench.said = true;
     bench.ask(&asked(0, 100), settled(50));
-    assert_eq!(bench.ask(&asked(0, 100), settled(1000)), [(0, 100)], "which settled step it was about is not known");
+    assert_eq!(bench.ask(&asked(0, 100), settled(1000)), [(0, 100)], "an annotated result is not cached in part");
     assert_eq!(bench.ask(&asked(0, 100), settled(1000)), []);
     assert_eq!(bench.ask(&asked(0, 200), settled(1000)), [(110, 200)]);
     assert_eq!(bench.ask(&asked(10, 200), settled(1000)), [(10, 200)]);
@@ -223,14 +223,14 @@ fn what_is_copied_out_is_charged() {
     bench.ask(&asked(0, 500), settled(10_000));
     assert_eq!(bench.active.budget.held(), (2 * size_of::<RangeSeries>() + 16 * (51 + 41)) as u64);
     bench.active.cancel();
-    let refused = bench.cache.answer(&asked(0, 500), settled(10_000), &bench.active, &mut |_| panic!("it is all here"));
+    let refused = bench.cache.answer(&asked(0, 500), settled(10_000), &bench.active, &mut |_| panic!("fully cached"));
     assert!(matches!(refused, Err(QueryError::Eval(EvalError::Storage(_)))), "{refused:?}");
 }
 
 #[test]
 fn the_cache_stays_within_its_bytes() {
     let mut bench = Bench::new(8000);
-    // 2 series × 61 steps × 16 bytes are less than a quarter, twice as much is not.
+    // 2 series × 51 steps × 16 bytes fit in a quarter of the cache; twice as much does not.
     bench.second_from = 0;
     bench.ask(&asked(0, 500), settled(100_000));
     assert_eq!(bench.ask(&asked(0, 500), settled(100_000)), []);
