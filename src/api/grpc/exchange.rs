@@ -1,7 +1,7 @@
-//! Answers the questions that another node asks all the time.
+//! Serves the exchange stream, which multiplexes a peer's frequent requests.
 //!
-//! *Invariants:* answers leave as they are ready, in any order, and those that are ready together in one write. At most
-//! [`IN_WORK`] questions of a node are in work; nothing is worked on for longer than somebody waits for it.
+//! *Invariants:* responses are sent as they become ready, in any order, batched into one write when ready together. At
+//! most [`MAX_IN_FLIGHT`] requests per peer are in progress, each for no longer than its sender's timeout.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::proto::v1::{
 };
 use crate::raft::{GroupId, Host};
 
-/// Questions of one node in work; the next ones are read when some of them are answered.
+/// Maximum concurrent requests per peer. At the limit, the stream is not read.
 const IN_WORK: usize = 4096;
 
-/// The answers to `questions`, as long as there are any.
+/// Streams the responses until `requests` ends.
 pub fn answers(
     host: Host,
     roles: Arc<OnceLock<Roles>>,
@@ -34,14 +34,14 @@ pub fn answers(
             let patience = Duration::from_millis(question.patience_ms.into());
             let wall_ms = if asks_for_life(question.what.as_ref()) { host.machine_ms() } else { 0 };
             let answered = tokio::time::timeout(patience, answer(&host, roles, question.what)).await;
-            let what = answered.unwrap_or_else(|_| answer::What::Refusal("no answer in time".into()));
+            let what = answered.unwrap_or_else(|_| answer::What::Refusal("request timed out".into()));
             Ok(Answer { number: question.number, what: Some(what), wall_ms })
         }
     };
     Together::new(questions.map_ok(answer).try_buffer_unordered(IN_WORK).boxed()).boxed()
 }
 
-/// Whether only a sign of life is asked for.
+/// Whether the request is a probe: a replica status request for no groups.
 fn asks_for_life(what: Option<&question::What>) -> bool {
     matches!(what, Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty())
 }
@@ -49,16 +49,16 @@ fn asks_for_life(what: Option<&question::What>) -> bool {
 async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question::What>) -> answer::What {
     let what = match what.map(unpack).transpose() {
         Ok(what) => what,
-        Err(why) => return answer::What::Refusal(format!("the question cannot be uncompressed: {why}")),
+        Err(why) => return answer::What::Refusal(format!("cannot decompress the request: {why}")),
     };
     match what {
         Some(question::What::Raft(message)) => match host.deliver(message).await {
             Ok(reply) => answer::What::Raft(reply),
             Err(e) => answer::What::Refusal(e.to_string()),
         },
-        // Apart, so that it does not make every answer larger.
+        // Boxed to keep the future of every other request small.
         Some(question::What::Append(request)) => append(roles, request).boxed().await,
-        // Who asks for none wants to know whether this node can take something over.
+        // An empty group list is a probe of whether this node can take over leadership.
         Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty() && !host.takes_leads() => {
             answer::What::Refusal("this node is starting or stopping".into())
         }
@@ -82,11 +82,11 @@ async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question:
             Some(roles) => answer::What::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
             None => answer::What::Refusal("this node is still starting".into()),
         },
-        None => answer::What::Refusal("a question of a kind unknown here: is the node of an older release?".into()),
+        None => answer::What::Refusal("unknown request type: is the node running an older release?".into()),
     }
 }
 
-/// In a task of its own: who asks may go away, and a flush must not stop between its steps.
+/// Flushes in a separate task, so that a caller's disconnect cannot interrupt the flush between steps.
 async fn flush(roles: Arc<OnceLock<Roles>>) -> answer::What {
     let flushed = tokio::spawn(async move {
         let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;

@@ -1,9 +1,9 @@
-//! Messages for the Raft groups of this node.
+//! RPCs for this node's Raft groups.
 //!
-//! *Invariants:* a group that is not here, or not led here, is a failure of the group in the answer; only what cannot be
-//! read is a failure of the call.
+//! *Invariants:* a group that is missing or not led by this node is reported in the response's `failure`. Only an
+//! unreadable request fails the call itself.
 //!
-//! *Not here:* what the messages cause (`raft`).
+//! *Not here:* processing the messages (`raft`).
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,14 +19,14 @@ use crate::proto::v1::{
 };
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
-/// Pieces of a snapshot received before they are written.
+/// Snapshot pieces buffered ahead of the writer.
 const AHEAD: usize = 4;
 
-/// A snapshot, piece by piece; it is whole only with an empty piece at its end.
+/// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
 pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
     let first = pieces.message().await?;
     let Some(head) = first.and_then(|piece| piece.head) else {
-        return Err(Status::invalid_argument("the first piece of a snapshot must say whose it is"));
+        return Err(Status::invalid_argument("the first piece of a snapshot must carry its header"));
     };
     let (sender, receiver) = mpsc::channel::<Result<Bytes, String>>(AHEAD);
     let receiving = async move {
@@ -47,18 +47,18 @@ pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>)
     installed.map_err(|e| status(&e))
 }
 
-/// An entry for a group that is led here. What this release could not apply must not get into the log.
+/// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.
 pub async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
     let proposed = async {
         let group = group(host, request.group)?;
         if group.id() == META
             && let Err(e) = Command::decode(&request.entry)
         {
-            let reason = format!("its leader cannot read the entry ({e}): is it of an older release?");
+            let reason = format!("its leader cannot read the entry ({e}): is it running an older release?");
             return Err(RaftError::Unavailable { group: META, reason });
         }
         if group.id() == GroupId::ALERTING && !alerting::command::is_known(&request.entry) {
-            let reason = "its leader cannot read the entry: is it of an older release?".to_owned();
+            let reason = "its leader cannot read the entry: is it running an older release?".to_owned();
             return Err(RaftError::Unavailable { group: GroupId::ALERTING, reason });
         }
         group.propose(request.entry).await
@@ -69,13 +69,13 @@ pub async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
     }
 }
 
-/// A read index of a group that is led here.
+/// Returns a read index of a group led by this node.
 pub async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexReply {
     let asked = async {
         let group = group(host, request.group)?;
         let index = group.lead_read_index().await?;
         if request.replica != 0 && !group.has_member(ReplicaId(request.replica)) {
-            let reason = format!("replica {} is not in it", ReplicaId(request.replica));
+            let reason = format!("replica {} is not a member", ReplicaId(request.replica));
             return Err(RaftError::NoSuchGroup { group: group.id(), reason });
         }
         let mut members = Vec::new();

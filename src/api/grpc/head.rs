@@ -1,4 +1,4 @@
-//! What the heads of this node hold, and what queries make of it, for another node.
+//! RPCs that read this node's heads and evaluate query fragments for other nodes.
 
 use std::sync::Arc;
 
@@ -9,12 +9,12 @@ use tonic::Status;
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, HeadPiece, ReadHeadRequest};
 use crate::query::{HeadServer, Queries};
 
-/// Reads it; what fails is said in the last piece.
+/// Streams a part of a head. A failure is reported in the last message.
 pub fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, Status>> {
     heads.serve(request).map(Ok).boxed()
 }
 
-/// Evaluates it; what fails is said in the last piece.
+/// Streams partial results. A failure is reported in the last message.
 pub fn evaluate(queries: &Arc<Queries>, request: EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, Status>> {
     queries.evaluate(request).map(Ok).boxed()
 }

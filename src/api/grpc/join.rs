@@ -1,9 +1,9 @@
-//! Lets a node into the cluster, or hears where one is now.
+//! Admits a node to the cluster, or records a member's new address.
 //!
-//! *Invariants:* a node is told its id only when meta has decided it; asking again with the same id gives the same answer.
-//! Nobody takes the place of a node that answers, and nobody is let in whom the others cannot reach.
+//! *Invariants:* a node receives its id only after meta has committed it, and retries with the same id get the same
+//! response. A node that still responds is never replaced, and an unreachable node is never admitted.
 //!
-//! *Not here:* who is let in (`meta::state`), asking (`node::joining`).
+//! *Not here:* admission rules (`meta::state`), the client side (`node::joining`).
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::proto::v1::failure::Kind as Wire;
 use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest, PingRequest};
 use crate::raft::ReplicaId;
 
-/// How long a node may take to say that it is there.
+/// Timeout for checking that a node is reachable.
 const THERE: Duration = Duration::from_secs(2);
 
 /// Proposes the node to meta.
@@ -24,7 +24,7 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
         "" => None,
         id => match uuid::Uuid::parse_str(id) {
             Ok(id) => Some(ClusterId(id)),
-            Err(_) => return refuse(Wire::Invalid, format!("cluster id {id:?} is none")),
+            Err(_) => return refuse(Wire::Invalid, format!("cluster id {id:?} is not a valid UUID")),
         },
     };
     note_address(meta, &request);
@@ -48,7 +48,7 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
     };
     match meta.propose(Command::Join(join)).await {
         Ok(Answer::Joined { node, meta_replica }) => {
-            // What was decided is in the views of the leader, not yet in those of whoever asked it.
+            // The leader has applied the join, but this node's replica may not have yet.
             let state = match meta.barrier().await {
                 Ok(_) => meta.views.current(),
                 Err(e) => return refuse(Wire::Unavailable, e.to_string()),
@@ -59,13 +59,13 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
             let kind = if meta.is_final(&refusal, node).await { Wire::Invalid } else { Wire::Unavailable };
             refuse(kind, refusal.to_string())
         }
-        Ok(_) => refuse(Wire::Internal, "meta answered something else".to_owned()),
+        Ok(_) => refuse(Wire::Internal, "unexpected reply from meta".to_owned()),
         Err(e) => refuse(Wire::Unavailable, e.to_string()),
     }
 }
 
-/// Takes a node's word for where it is now. Where all have moved, nobody else could say it: without addresses there is no
-/// leader, and without one nothing is decided. One that moves back is heard as well.
+/// Adopts the address a member reports without waiting for meta: if all nodes have moved, no leader can be elected to
+/// commit the new addresses. This also covers a node that moves back to its recorded address.
 fn note_address(meta: &meta::Client, request: &JoinRequest) {
     let state = meta.views.current();
     let Some(node) = state.nodes.get(&NodeId(request.node)) else { return };
@@ -80,41 +80,42 @@ fn of_cluster(state: &State, reply: JoinReply) -> JoinReply {
     JoinReply { cluster: state.cluster.map(|id| id.to_string()).unwrap_or_default(), ..reply }
 }
 
-/// Whether a new node can be of the cluster: from then on it is counted on.
+/// Checks that a new node and the cluster can reach each other, because the cluster relies on it once it is admitted.
 async fn may_come(meta: &meta::Client, request: &JoinRequest) -> Result<(), (Wire, String)> {
     let (at, state) = (&request.grpc_address, meta.views.current());
     if let Some(node) = still_there(meta, request).await {
         return Err((Wire::Invalid, format!("node {node} runs at {at}: two nodes were given one address")));
     }
     if let Some(node) = state.nodes.values().find(|node| host(&node.grpc).is_some_and(|host| host.is_unspecified())) {
-        let text = format!("node {:?} does not say where others reach it: start it with grpc_advertise", node.name);
+        let text = format!("node {:?} advertises no reachable address: start it with grpc_advertise", node.name);
         return Err((Wire::Unavailable, text));
     }
     let is_local = |address: &str| host(address).is_some_and(|host| host.is_loopback());
-    // One that is joining itself knows nobody yet.
+    // A node that is itself still joining has an empty member list.
     if is_local(at) && !state.nodes.is_empty() && !state.nodes.values().any(|node| is_local(&node.grpc)) {
-        let text = format!("the other nodes cannot reach {at}, say with grpc_advertise where they can");
+        let text = format!("the other nodes cannot reach {at}: set grpc_advertise to a reachable address");
         return Err((Wire::Invalid, text));
     }
     peers::listens(at, THERE).await.map_err(|e| {
-        let text = format!("nobody is reached at {at}, where the node says it is (setting grpc_advertise): {e}");
+        let text = format!("cannot connect to the node's advertised address {at} (setting grpc_advertise): {e}");
         (Wire::Unavailable, text)
     })
 }
 
-/// The host of an address, if it is given as a number.
+/// Returns the host of an address if it is an IP literal.
 fn host(address: &str) -> Option<IpAddr> {
     address.parse().ok().map(|address: SocketAddr| address.ip())
 }
 
-/// The node at whose address a new one says it is, if it answers: then it has not lost its disk.
+/// Returns the member registered at the new node's address if it still responds, which shows that it has not lost its
+/// disk.
 async fn still_there(meta: &meta::Client, request: &JoinRequest) -> Option<NodeId> {
     let state = meta.views.current();
     let replica = Some(ReplicaId(request.meta_replica));
     let same = state.nodes.values().find(|node| node.grpc == request.grpc_address && node.meta_replica != replica)?;
     let mut client = meta.peers.client(same.id).ok()?;
     let answer = tokio::time::timeout(THERE, client.ping(PingRequest {})).await;
-    // One that was made anew at the address refuses what is meant for another node.
+    // A fresh node at that address rejects requests addressed to the old one.
     matches!(answer, Ok(Ok(_))).then_some(same.id)
 }
 

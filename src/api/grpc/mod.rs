@@ -1,9 +1,17 @@
-//! What other nodes ask of this one.
+//! The gRPC service for other nodes.
 //!
-//! *Invariants:* a request that is meant for another node or cluster is refused before it is looked at. What the node
-//! cannot do yet, because it is still starting, is refused as unavailable.
+//! *Terms:*
+//! - *roles*: the write and read paths, which are built after the service starts.
 //!
-//! *Not here:* asking (`raft`, `ingest`, `query`), connections (`peers`).
+//! *Flow:*
+//! 1. A node without a cluster serves [`PreJoinService`], which only observes join requests.
+//! 2. [`PeerService`] then serves Raft traffic and joins.
+//! 3. Once [`Roles`] is set, it also serves writes, head reads and fragments.
+//!
+//! *Invariants:* a request addressed to another node or cluster is rejected before it is processed. A request that a
+//! starting node cannot serve yet is rejected as unavailable.
+//!
+//! *Not here:* the clients (`raft`, `ingest`, `query`), connections (`peers`).
 
 mod exchange;
 mod group;
@@ -28,30 +36,25 @@ use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
 pub use waiting::Waiting;
 
-/// What can be asked once the node has it.
+/// Components that become available later in start-up.
 pub struct Roles {
-    /// The write path.
     pub ingest: Arc<Ingest>,
-    /// What the heads of this node hold.
     pub heads: HeadServer,
-    /// The read path.
     pub queries: Arc<Queries>,
 }
 
-/// Answers other nodes.
+/// Serves requests from other nodes.
 pub struct Service {
-    /// Who this node is.
+    /// Provides this node's identity.
     pub peers: Peers,
-    /// Its groups.
     pub host: Host,
-    /// The way to meta.
     pub meta: meta::Client,
-    /// Its roles, once they are built.
+    /// Empty until start-up has built the roles.
     pub roles: Arc<OnceLock<Roles>>,
 }
 
 impl Service {
-    /// As a service of a server.
+    /// Wraps the service for a tonic server.
     pub fn server(self) -> PeerServer<Self> {
         let bytes = crate::peers::MESSAGE_BYTES;
         PeerServer::new(self).max_decoding_message_size(bytes).max_encoding_message_size(bytes)

@@ -1,6 +1,6 @@
-//! What a node answers that is of no cluster yet: it hears who else asks to be let in, and can do nothing else.
+//! The gRPC service of a node that has no cluster yet: it observes join requests and rejects everything.
 //!
-//! *Not here:* what is made of those who ask (`node::founding`).
+//! *Not here:* bootstrapping a cluster from those requests (`node::founding`).
 
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -13,23 +13,22 @@ use crate::proto::v1::{
     ProposeRequest, Question, RaftMessage, ReadHeadRequest, ReadIndexReply, ReadIndexRequest, SnapshotPiece,
 };
 
-/// Answers those who ask to be let in; `F` is told of each and says why it has to ask again.
+/// Rejects join requests. `F` is called for each and returns the reason the sender must retry.
 pub struct Waiting<F>(F);
 
 impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> Waiting<F> {
-    /// Tells `heard` of every node that asks.
     pub fn new(heard: F) -> Self {
         Self(heard)
     }
 
-    /// As a service of a server.
+    /// Wraps the service for a tonic server.
     pub fn server(self) -> PeerServer<Self> {
         PeerServer::new(self)
     }
 }
 
 fn not_yet<T>() -> Result<Response<T>, Status> {
-    Err(Status::unavailable("this node is of no cluster yet"))
+    Err(Status::unavailable("this node has not joined a cluster yet"))
 }
 
 #[tonic::async_trait]

@@ -1,8 +1,8 @@
-//! Answers about what this node has none of: it scrapes no targets.
+//! Stubs for Prometheus endpoints that do not apply, because Metrolith scrapes no targets.
 //!
-//! *Invariants:* shapes are those of Prometheus with nothing in them, so that clients which look everywhere go on.
+//! *Invariants:* responses are empty but have Prometheus' shape, so clients that call every endpoint keep working.
 //!
-//! *Not here:* anything that exists.
+//! *Not here:* endpoints that return data.
 
 use axum::response::Response;
 use serde_json::json;

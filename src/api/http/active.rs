@@ -1,6 +1,6 @@
-//! The queries that are not over, and how to stop one.
+//! Lists and cancels active queries.
 //!
-//! *Invariants:* a tenant sees and stops its own queries only. Where the admin API is on, its paths see those of all.
+//! *Invariants:* a tenant can list and cancel only its own queries. The admin API, if enabled, covers all tenants.
 //!
 //! *Not here:* the list itself (`query::active`).
 

@@ -1,9 +1,9 @@
-//! What operators ask of a node.
+//! Admin endpoints of a node.
 //!
-//! *Invariants:* nothing here loses data. Nothing here is served unless `enable_admin_api` is set: who reaches the API
-//! reaches all of it.
+//! *Invariants:* no endpoint here loses data. They are served only if `enable_admin_api` is set, because without
+//! authentication any client could call them.
 //!
-//! *Not here:* changes of the cluster (`cluster`).
+//! *Not here:* cluster changes (`cluster`).
 
 use axum::Json;
 use axum::extract::State;
@@ -16,7 +16,7 @@ use crate::compact::plan::Ripe;
 
 /// `POST /api/v1/admin/flush`: closes every window now and waits until the table holds them.
 pub async fn flush(State(app): State<App>) -> Response {
-    // In a task of its own: a client that goes away must not stop a flush between its steps.
+    // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     match tokio::spawn(async move { app.ingest.flush_now().await }).await {
         Ok(Ok(_)) => StatusCode::NO_CONTENT.into_response(),
         Ok(Err(e)) => ApiError::of(&e).into_response(),
@@ -24,8 +24,8 @@ pub async fn flush(State(app): State<App>) -> Response {
     }
 }
 
-/// `POST /api/v1/admin/compact`: merges the blocks of every day now, ended or not, and waits; says how many, and how many
-/// tables it left to another node that is at work on them.
+/// `POST /api/v1/admin/compact`: merges the blocks of every day now, finished or not, and waits. Reports how many were
+/// merged, and how many tables were skipped because another node is compacting them.
 pub async fn compact(State(app): State<App>) -> Response {
     match tokio::spawn(async move { app.compactor.compact(Ripe::ALWAYS).await }).await {
         Ok(done) => Json(serde_json::json!({ "status": "success", "data": done })).into_response(),
@@ -33,7 +33,7 @@ pub async fn compact(State(app): State<App>) -> Response {
     }
 }
 
-/// Any path for operators, where they are not served.
+/// Handles all admin paths while the admin API is disabled.
 pub async fn disabled() -> ApiError {
     ApiError::new(ErrorType::Disabled, "admin APIs disabled (setting enable_admin_api)")
 }

@@ -1,6 +1,6 @@
-//! How alerts changed, and who was told of them.
+//! The log of alert state changes and notifications.
 //!
-//! *Invariants:* every node answers alike, newest first.
+//! *Invariants:* every node returns the same events, newest first.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -20,7 +20,7 @@ use crate::alerting::notify::shown_time;
 use crate::alerting::state::RuleGroup;
 use crate::rules::alert::ALERT_NAME;
 
-/// Events that are shown unless the request says how many.
+/// Number of events returned by default.
 const LIMIT: usize = 100;
 
 /// `GET /api/v1/alerting/log`.
@@ -42,7 +42,7 @@ pub async fn alert_log(State(app): State<App>, Tenant(tenant): Tenant, params: P
     Ok(success(&json!({ "events": events })))
 }
 
-/// The events of a group, newest first; those of one alert only, if it has a name.
+/// Returns a group's events, newest first, optionally filtered by alert name.
 fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64, Value)> {
     let has_alert = |name: &str| group.definition.group.rules.iter().any(|rule| rule.name() == name);
     if alert.is_some_and(|name| !has_alert(name)) {

@@ -1,8 +1,8 @@
-//! Jobs that record the past of rules.
+//! Backfill jobs, which evaluate recording rules over past data.
 //!
-//! *Invariants:* a job is known to the node that was asked for it. A tenant sees and stops its own only.
+//! *Invariants:* a job exists only on the node that received the request. A tenant can list and stop only its own jobs.
 //!
-//! *Not here:* what a job does (`alerting::backfill`).
+//! *Not here:* running a job (`alerting::backfill`).
 
 use axum::extract::{Path, State};
 use axum::response::Response;
@@ -41,7 +41,7 @@ pub async fn stop(
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
     let stopped = id.parse().ok().and_then(|id| app.rules.backfills.stop(&tenant, id));
-    let none = || ApiError::new(ErrorType::NotFound, format!("no job of this node has the id {id:?} and is not over"));
+    let none = || ApiError::new(ErrorType::NotFound, format!("no unfinished job on this node has the id {id:?}"));
     stopped.map(|()| no_data()).ok_or_else(none)
 }
 

@@ -1,9 +1,10 @@
-//! Bodies written in pieces: a large answer is never in memory as one text.
+//! Response bodies written in chunks, so that a large response is never buffered in full.
 //!
-//! *Invariants:* a piece has about [`PIECE_BYTES`]; the next one is made when the client has taken the one before. An answer
-//! holds the bytes of its query's budget until it is sent, its client is gone or too slow, or the query is cancelled.
+//! *Invariants:* a chunk has about [`BODY_CHUNK_BYTES`], and the next is produced once the client has read the previous
+//! one. A response stays charged to its query's budget until it is sent, the client disconnects or is too slow, or the
+//! query is cancelled.
 //!
-//! *Not here:* what is written (`api::http::json`), clients that take no byte at all (`api::http::server`).
+//! *Not here:* the content (`api::http::json`), clients that read nothing at all (`api::http::server`).
 
 use std::io;
 use std::sync::Arc;
@@ -16,21 +17,19 @@ use tokio::time::Instant;
 
 use crate::query::Active;
 
-/// Size of a piece.
 pub const PIECE_BYTES: usize = 64 << 10;
 
-/// Longest wait for a client to take a piece.
+/// Maximum wait for the client to read a chunk.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Slowest client that is sent a whole answer, after [`PIECE_TIMEOUT`]: bytes per second.
+/// Minimum average read rate of a client, after a grace period of [`CHUNK_TIMEOUT`].
 const SLOWEST_CLIENT: u64 = 16 << 10;
 
-/// Something that is written piece by piece.
+/// A body that is encoded incrementally.
 pub trait Pieces: Send + 'static {
-    /// Appends to `out` until it holds [`PIECE_BYTES`] or nothing is left; `false` when nothing is left.
+    /// Appends to `out` until it holds [`BODY_CHUNK_BYTES`] or the body ends; returns `false` at the end.
     fn fill(&mut self, out: &mut Vec<u8>) -> bool;
 }
 
-/// A text that is there already.
 impl Pieces for String {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         out.extend_from_slice(std::mem::take(self).as_bytes());
@@ -38,7 +37,6 @@ impl Pieces for String {
     }
 }
 
-/// Bytes that are there already.
 impl Pieces for Bytes {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         out.extend_from_slice(&self.split_to(self.len().min(PIECE_BYTES)));
@@ -46,7 +44,7 @@ impl Pieces for Bytes {
     }
 }
 
-/// A body of the parts of `stream`. Compression asks a stream again after its end, which most streams do not allow.
+/// Builds a body from `stream`, fused because the compression layer polls it again after its end.
 pub fn streamed<E>(stream: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body
 where
     E: Into<Box<dyn std::error::Error + Send + Sync>> + 'static,
@@ -54,7 +52,7 @@ where
     Body::from_stream(stream.fuse())
 }
 
-/// A body of pieces; one that fits into a single piece is sent whole, with its length. `query` is held until then.
+/// Builds a streamed body, or one with a known length if it fits in one chunk. `query` is held until it is sent.
 pub fn body_of(mut pieces: impl Pieces, query: impl Into<Option<Arc<Active>>>) -> Body {
     let mut first = Vec::with_capacity(1024);
     if !pieces.fill(&mut first) {
@@ -66,18 +64,18 @@ pub fn body_of(mut pieces: impl Pieces, query: impl Into<Option<Arc<Active>>>) -
         match receiver.recv().await {
             Some(Part::Piece(piece)) => Some((Ok(piece), receiver)),
             Some(Part::End) => None,
-            None => Some((Err(io::Error::new(io::ErrorKind::Interrupted, "the answer was dropped")), receiver)),
+            None => Some((Err(io::Error::new(io::ErrorKind::Interrupted, "response aborted")), receiver)),
         }
     }))
 }
 
-/// What a body receives. Without an end it was broken off.
+/// A message to the body stream. If the channel closes without `End`, the response was aborted.
 enum Part {
     Piece(Bytes),
     End,
 }
 
-/// Makes and sends the pieces behind `first`, as fast as the client takes them.
+/// Sends `first`, then encodes and sends the remaining chunks as fast as the client reads them.
 async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>>, client: mpsc::Sender<Part>) {
     let cancelled = async {
         match &query {
@@ -93,7 +91,7 @@ async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>
             let slowest = began + PIECE_TIMEOUT + Duration::from_secs(sent / SLOWEST_CLIENT);
             let deadline = slowest.min(Instant::now() + PIECE_TIMEOUT);
             let Ok(place) = tokio::time::timeout_at(deadline, client.reserve()).await else {
-                tracing::debug!(sent, "dropped an answer: the client takes it too slowly");
+                tracing::debug!(sent, "aborted a response: the client reads too slowly");
                 return;
             };
             // The client may be gone.
@@ -117,7 +115,6 @@ async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>
     }
 }
 
-/// A JSON list.
 pub struct List<I: Iterator> {
     items: I,
     begun: bool,
@@ -125,7 +122,7 @@ pub struct List<I: Iterator> {
 }
 
 impl<I: Iterator> List<I> {
-    /// A list whose items `write` appends.
+    /// Creates a list whose items are encoded by `write`.
     pub fn new(items: I, write: fn(&mut Vec<u8>, I::Item)) -> Self {
         Self { items, begun: false, write }
     }
@@ -159,7 +156,7 @@ mod tests {
 
     use super::*;
 
-    /// What a client reads that takes `encoding`, and how many bytes travelled.
+    /// Fetches a list with `encoding`; returns the decoded body and its size on the wire.
     async fn fetched(numbers: u32, encoding: &str) -> (Vec<u8>, usize) {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
         let routes = Router::new()

@@ -1,8 +1,8 @@
-//! Which labels make how many series, in the shapes of Mimir's cardinality API; what a tenant may and does use.
+//! Mimir's cardinality and user limits endpoints.
 //!
-//! *Invariants:* these answers have no envelope: that is how their clients expect them.
+//! *Invariants:* responses have no envelope, as Mimir's clients expect.
 //!
-//! *Not here:* counting (`query::statistics`), Prometheus' figures of the same (`api::http::status`).
+//! *Not here:* counting (`query::statistics`), Prometheus' TSDB statistics (`api::http::status`).
 
 use std::cmp::Reverse;
 
@@ -21,7 +21,7 @@ use crate::promql::parse_selector;
 use crate::query::statistics::{LabelCounts, Values, highest};
 use crate::query::{Done, Job, QueryKind};
 
-/// Entries of a list unless asked otherwise, and at most.
+/// Default and maximum number of entries per list.
 const TOP: usize = 20;
 const MOST_TOP: usize = 500;
 
@@ -56,7 +56,7 @@ pub async fn label_values(
     Ok(Json(json!({"series_count_total": counts.series, "labels": labels})).into_response())
 }
 
-/// A label with its values, and its number of series.
+/// Returns a label's series count and its JSON entry.
 fn describe(name: &str, counts: &LabelCounts, top: usize) -> (u64, Value) {
     let values = counts.names.get(name);
     let series = values.map_or(0, |values| values.values().sum());
@@ -105,7 +105,7 @@ fn top(params: &Params) -> Result<usize, ApiError> {
     }
 }
 
-/// `GET /api/v1/user_limits`: Mimir's names; 0 where there is no such limit here.
+/// `GET /api/v1/user_limits`: limits under Mimir's names; 0 for limits that Metrolith lacks.
 pub async fn user_limits(State(app): State<App>, Tenant(tenant): Tenant) -> Json<Value> {
     let limits = app.ingest.config.limits_of(&tenant);
     Json(json!({

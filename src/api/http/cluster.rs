@@ -1,9 +1,9 @@
-//! The cluster as this node sees it, and what operators change of it.
+//! Cluster status as seen by this node, and the admin endpoints that change the cluster.
 //!
-//! *Invariants:* looking never waits on meta, and for a node that is silent not long; changing answers when meta has decided.
-//! Leaders are told as far as a replica on this node knows them.
+//! *Invariants:* a status request never waits for meta, and waits only briefly for an unreachable node. A change
+//! returns once meta has committed it. Leaders are reported only for groups with a local replica.
 //!
-//! *Not here:* what is allowed (`meta::state`), where replicas go (`meta::placement`).
+//! *Not here:* validating changes (`meta::state`), replica placement (`meta::placement`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,20 +24,21 @@ use crate::meta::{self, Answer, Command, NodeStatus, Placement, placement, proto
 use crate::model::{Epoch, NodeId};
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
-/// How long groups may take to have a leader again after a node is gone, and how often they are asked.
+/// How long groups may take to elect a leader after losing a node, and how often they are polled.
 const ELECTIONS: Duration = Duration::from_secs(10);
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-/// How long shards of an old epoch may take to write what they hold to the bucket while somebody waits.
+/// How long a request waits for the shards of an old epoch to flush to the bucket.
 const RETIREMENT: Duration = Duration::from_secs(15);
 
-/// The parameter that accepts that shards have fewer copies afterwards.
+/// The parameter that allows a change to leave shards with fewer copies.
 const FEWER_COPIES: &str = "fewer_copies";
 
-/// How long nodes may take to show that they are there: one that is busy or starts is not gone.
+/// How long to keep probing before a node counts as unreachable: it may be busy or starting.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 
-/// `GET /api/v1/cluster`; with `members=all` it asks other nodes who is in the groups that have no replica here.
+/// `GET /api/v1/cluster`. With `members=all`, the membership of groups without a local replica is fetched from other
+/// nodes.
 pub async fn status(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let ask_others = match params.get("members") {
         None => false,
@@ -60,24 +61,24 @@ pub async fn status(State(app): State<App>, params: Params) -> Result<Response, 
         "epoch": state.shard_map.epoch.0,
         "shards": state.shard_map.shards,
         "replication": state.replication,
-        // What all nodes understand.
+        // The highest level that all nodes support.
         "protocolLevel": state.protocol_level(),
         "epochs": state.epochs.iter().map(|map| json!({"epoch": map.epoch.0, "shards": map.shards})).collect::<Vec<_>>(),
-        // Shards that take and answer nothing, and why.
+        // Shards that can serve neither reads nor writes, with the reason.
         "unavailable": state.describe_lack(&state.without_majority(&answering), &answering),
         "nodes": nodes,
         "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
-        // Whether every group has the members it should have, and no better place is known for any; only said if all are known.
+        // Whether all groups match their placement and no move is planned; only reported with `members=all`.
         "settled": ask_others.then(|| is_settled(&state, &members, &answering)),
     })))
 }
 
-/// Who is in the groups that have a replica here.
+/// Membership of the groups with a local replica.
 fn members_here(app: &App, state: &meta::State) -> BTreeMap<GroupId, Members> {
     state.groups.keys().filter_map(|id| Some((*id, replica(app, *id)?.members()))).collect()
 }
 
-/// Who is in each group that has a replica here or a leader that answers.
+/// Membership of every group with a local replica or a reachable leader.
 async fn all_members(app: &App, state: &meta::State, answering: &BTreeSet<NodeId>) -> BTreeMap<GroupId, Members> {
     let mut known = members_here(app, state);
     let unknown = state.groups.iter().filter(|(id, _)| !known.contains_key(id));
@@ -90,7 +91,8 @@ async fn all_members(app: &App, state: &meta::State, answering: &BTreeSet<NodeId
     known
 }
 
-/// Whether nothing moves or is about to. A node that is silent may be waited for or not: neither has to be settled.
+/// Whether no replica move is in progress or planned. Meta may or may not be waiting for an unreachable node, so an
+/// empty plan under either assumption is enough.
 fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, answering: &BTreeSet<NodeId>) -> bool {
     let has_members = |(id, wanted): (&GroupId, &Placement)| {
         let members = members.get(id);
@@ -109,7 +111,7 @@ fn replica(app: &App, group: GroupId) -> Option<Group> {
     }
 }
 
-/// How far the clock of a node is off from the time of the cluster, seconds, as far as that is known.
+/// Offset of a node's clock from cluster time in seconds, if known.
 fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
     let (clock, me) = (&app.cluster.clock, app.cluster.peers.me().map(|me| me.node));
     let off = match me == Some(node) {
@@ -149,25 +151,25 @@ fn describe_group(group: GroupId, placement: &Placement, members: Option<&Member
     };
     let shard = shard_of_group(group);
     json!({
-        // A string: its bits are more than a number of JSON can be relied on to have.
+        // A string, because group ids exceed the safe integer range of JSON.
         "group": group.to_string(),
         "epoch": shard.map(|(epoch, _)| epoch.0),
         "shard": shard.map(|(_, shard)| shard.0),
         "replicas": all(&placement.replicas),
         "learners": all(&placement.learners),
         "preferred": placement.preferred.and_then(|replica| placement.replicas.get(&replica)).map(|node| node.0),
-        // What the group itself has, as far as that is known.
+        // The group's actual voters, if known.
         "members": members.map(|members| all(&members.voters)),
         "leader": leader.map(|node| node.0),
     })
 }
 
-/// `POST /api/v1/admin/cluster/drain`: the node takes no replicas any more and loses those it has.
+/// `POST /api/v1/admin/cluster/drain`: moves all replicas off the node and places no new ones on it.
 pub async fn drain(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let node = one(&named(&app, &params).await?)?;
-    // Replicas go to whoever has room. A group that has lost one and gives another to a silent node stands still.
+    // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node stalls.
     let takes = |other: &meta::Node| other.id != node && other.status == NodeStatus::Active;
-    all_answer(&app, &takes, "the other nodes take over what it has").await?;
+    all_answer(&app, &takes, "the other nodes must take over its replicas").await?;
     let drain = Command::SetNodeStatus(node, NodeStatus::Draining);
     if !is_set(&params, FEWER_COPIES)? {
         keeps_copies(&app, std::slice::from_ref(&drain)).await?;
@@ -175,30 +177,30 @@ pub async fn drain(State(app): State<App>, params: Params) -> Result<Response, A
     propose(&app, drain).await
 }
 
-/// `POST /api/v1/admin/cluster/activate`: the node takes replicas again.
+/// `POST /api/v1/admin/cluster/activate`: the node accepts replicas again.
 pub async fn activate(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let node = one(&named(&app, &params).await?)?;
     propose(&app, Command::SetNodeStatus(node, NodeStatus::Active)).await
 }
 
-/// `POST /api/v1/admin/cluster/remove`: takes nodes out that should hold nothing; with `force` such that are gone.
+/// `POST /api/v1/admin/cluster/remove`: removes drained nodes or, with `force`, dead ones.
 pub async fn remove(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let [force, lose_data, fewer_copies] =
         [is_set(&params, "force")?, is_set(&params, "lose_data")?, is_set(&params, FEWER_COPIES)?];
     let nodes = named(&app, &params).await?;
     match (force, lose_data) {
-        (false, true) => return Err(ApiError::parameter("lose_data", "is of use with force only")),
+        (false, true) => return Err(ApiError::parameter("lose_data", "requires force")),
         (true, true) => give_up_silent(&app, &nodes).await?,
         (_, false) => {}
     }
-    // What answers is not given up, whatever was asked for.
+    // A shard that responds is never abandoned, whatever the parameters.
     if force {
         can_be_spared(&app, &nodes).await?
     } else {
         has_left(&app, &nodes).await?
     }
     let removals: Vec<Command> = nodes.iter().map(|node| Command::RemoveNode { node: *node, force }).collect();
-    // To lose data is more than to have fewer copies.
+    // Accepting data loss implies accepting fewer copies.
     if !fewer_copies && !lose_data {
         keeps_copies(&app, &removals).await?;
     }
@@ -208,7 +210,7 @@ pub async fn remove(State(app): State<App>, params: Params) -> Result<Response, 
     Ok(no_data())
 }
 
-/// Refuses changes that leave shards with fewer copies. A node that is silent may be back in a moment.
+/// Rejects changes that leave shards with fewer copies, after a short wait for unreachable nodes to return.
 async fn keeps_copies(app: &App, changes: &[Command]) -> Result<(), ApiError> {
     let deadline = app.cluster.clock.monotonic() + SIGN_OF_LIFE;
     loop {
@@ -218,7 +220,7 @@ async fn keeps_copies(app: &App, changes: &[Command]) -> Result<(), ApiError> {
         };
         if answering.len() == state.nodes.len() || app.cluster.clock.monotonic() >= deadline {
             let text = format!(
-                "{shortage}. Start more nodes first, or say that it is meant: parameter {FEWER_COPIES}=true, \
+                "{shortage}. Start more nodes first, or confirm with the parameter {FEWER_COPIES}=true or \
                  `metrolith cluster` with --fewer-copies"
             );
             return Err(conflict(text));
@@ -235,15 +237,15 @@ fn is_set(params: &Params, name: &'static str) -> Result<bool, ApiError> {
     }
 }
 
-/// What the groups themselves say of some nodes: where replicas should be is known before they are there.
+/// How the groups depend on a set of nodes. Based on actual membership, which lags behind the placement.
 struct Held {
-    /// Groups with a replica on one of them.
+    /// Groups with a voter on one of the nodes.
     groups: usize,
     /// Groups with no voter elsewhere.
     only: usize,
-    /// Groups of whose voters no majority answers without them.
+    /// Groups that have no reachable majority without the nodes.
     weak: usize,
-    /// Groups that do not answer.
+    /// Groups that do not respond.
     silent: usize,
 }
 
@@ -257,7 +259,7 @@ async fn held_by(app: &App, nodes: &BTreeSet<NodeId>) -> Held {
     let count = |is: &dyn Fn(&Members) -> bool| members.iter().flatten().filter(|members| is(members)).count();
     let stays = |on: &&NodeId| !nodes.contains(on) && there.contains(on);
     Held {
-        // That it watches meta ends with its being removed.
+        // Count voters only: a node's meta learner is removed along with the node.
         groups: count(&|members| members.voters.values().any(|on| nodes.contains(on))),
         only: count(&|members| members.voters.values().all(|on| nodes.contains(on))),
         weak: count(&|members| members.voters.values().filter(stays).count() * 2 <= members.voters.len()),
@@ -265,7 +267,7 @@ async fn held_by(app: &App, nodes: &BTreeSet<NodeId>) -> Held {
     }
 }
 
-/// Whether no group has a replica on these nodes any more.
+/// Fails unless every group responds and has no voter on these nodes.
 async fn has_left(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let Held { groups, silent, .. } = held_by(app, nodes).await;
     if groups + silent == 0 {
@@ -279,7 +281,7 @@ async fn has_left(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     Err(conflict(text))
 }
 
-/// Whether every group goes on without these nodes. One that they led needs a moment to say so.
+/// Fails unless every group can continue without these nodes. Retries, because groups they led need an election first.
 async fn can_be_spared(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let (clock, names) = (&app.cluster.clock, list(nodes));
     let deadline = clock.monotonic() + ELECTIONS;
@@ -288,13 +290,13 @@ async fn can_be_spared(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiErr
         let text = match (only, silent, weak) {
             (0, 0, 0) => return Ok(()),
             (0, 0, _) => format!(
-                "{weak} groups have no majority without {names}, because others are away: start those first, or drain"
+                "{weak} groups have no majority without {names}, because others are down: start those first, or drain"
             ),
             (0, ..) => format!(
-                "{silent} groups do not answer, and {names} may have the only copy of what they hold: start all nodes that \
-                 are away once more, or give up that data with lose_data"
+                "{silent} groups do not answer, and {names} may have the only copy of their data: start all nodes that \
+                 are down, or give up that data with lose_data"
             ),
-            _ => format!("{names} would take along the only replica of {only} groups, with what they hold"),
+            _ => format!("removing {names} would lose the only replica of {only} groups, and their data"),
         };
         if only > 0 || clock.monotonic() >= deadline {
             return Err(conflict(text));
@@ -303,34 +305,34 @@ async fn can_be_spared(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiErr
     }
 }
 
-/// Has the cluster go on without the shards that do not answer, and without what they held: others take their series, on the
-/// nodes that are there. Those that are `gone` are not among them, whether they answer or not.
+/// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over their
+/// series. Nodes in `gone` get none of them, even if reachable.
 async fn give_up_silent(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let clock = &app.cluster.clock;
     let takes = |node: &meta::Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
     if !app.cluster.views.current().nodes.values().any(takes) {
-        return Err(conflict(format!("no other node takes replicas but {}: start or activate one first", list(gone))));
+        return Err(conflict(format!("no node accepts replicas except {}: start or activate one first", list(gone))));
     }
     let (others, why) =
-        (|node: &meta::Node| !gone.contains(&node.id), "no shard is given up that another node may have");
+        (|node: &meta::Node| !gone.contains(&node.id), "cannot abandon shards that another node may hold");
     all_answer(app, &others, why).await?;
-    // Nor do they take replicas of the shards that others found now.
+    // Drain the nodes, so that they also get no replicas of shards that other nodes create meanwhile.
     for node in gone {
         propose(app, Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
     }
     let deadline = clock.monotonic() + ELECTIONS;
-    // One that answers once is there: its lead may be on its way at the next look.
+    // A shard that responds once is alive, even if it is changing leader at the next poll.
     let mut silent = silent_shards(app).await;
     while !silent.is_empty() && clock.monotonic() < deadline {
         tokio::time::sleep(ASK_AGAIN).await;
         let still = silent_shards(app).await;
         silent.retain(|group| still.contains(group));
     }
-    // One of them may have gone meanwhile.
+    // Another node may have failed meanwhile.
     all_answer(app, &others, why).await?;
     let state = app.cluster.views.current();
     let newest = state.shard_map;
-    // A shard may be on its way to nodes that are gone, and nowhere else in the end.
+    // A shard that is moving entirely onto the removed nodes is lost too.
     let is_over =
         |(group, placement): (&GroupId, &Placement)| silent.contains(group) || placement.voting_nodes().is_subset(gone);
     let of_newest = |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
@@ -339,15 +341,15 @@ async fn give_up_silent(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiErr
         begin_epoch(app, newest.shards, &|node| there.contains(&node) && !gone.contains(&node)).await?;
     }
     for group in &silent {
-        tracing::warn!(group = group.0, "a shard that does not answer is given up, with what only it had");
+        tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
         propose(app, Command::Emptied(*group)).await?;
     }
-    // The others of their epoch write theirs to the bucket first.
+    // Wait for the other shards of the old epoch to flush to the bucket.
     current(app).await?;
     let deadline = clock.monotonic() + RETIREMENT;
     while app.cluster.views.current().epochs.len() > 1 {
         if clock.monotonic() >= deadline {
-            let text = "shards that do not answer are given up; those of the same epoch that do still write what they hold to \
+            let text = "unreachable shards were abandoned; the other shards of their epoch are still flushing to \
                         the bucket. Repeat this in a minute";
             return Err(conflict(text.to_owned()));
         }
@@ -356,7 +358,7 @@ async fn give_up_silent(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Shards that no leader answers for, without those that are over.
+/// Shards without a reachable leader, excluding those already emptied.
 async fn silent_shards(app: &App) -> BTreeSet<GroupId> {
     let state = app.cluster.views.current();
     let shards = state.groups.keys().filter(|group| **group != meta::META && !state.emptied.contains(group));
@@ -364,7 +366,7 @@ async fn silent_shards(app: &App) -> BTreeSet<GroupId> {
     app.cluster.leaderless(shards, &app.cluster.answering().await).await
 }
 
-/// `POST /api/v1/admin/cluster/reshard`: begins an epoch of so many shards.
+/// `POST /api/v1/admin/cluster/reshard`: starts an epoch with the given number of shards.
 pub async fn reshard(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let text = params.get("shards").ok_or_else(|| ApiError::parameter("shards", "is missing"))?;
     let wrong = || ApiError::parameter("shards", format!("{text:?} is not a number from 1 to {SHARDS_MAX}"));
@@ -374,7 +376,7 @@ pub async fn reshard(State(app): State<App>, params: Params) -> Result<Response,
     begin_epoch(&app, shards, &|_| true).await
 }
 
-/// Begins an epoch of so many shards on the nodes that are `there`.
+/// Starts an epoch with `shards` shards on the `available` nodes.
 async fn begin_epoch(app: &App, shards: u32, there: &(dyn Fn(NodeId) -> bool + Sync)) -> Result<Response, ApiError> {
     let state = app.cluster.views.current();
     let epoch = Epoch(state.shard_map.epoch.0 + 1);
@@ -382,13 +384,13 @@ async fn begin_epoch(app: &App, shards: u32, there: &(dyn Fn(NodeId) -> bool + S
     let there = |node| there(node) && !state.nodes.get(&node).is_some_and(meta::Node::is_lost);
     let shards = placement::place_epoch(&state, epoch, shards, &there, &mut fresh);
     if shards.is_empty() {
-        return Err(conflict("no node takes replicas, all of them drain: `cluster activate` one".to_owned()));
+        return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
     }
     propose(app, Command::Reshard { epoch, shards }).await
 }
 
-/// Whether all nodes that are `needed` and can be there are: a shard begins with the replicas it is founded with, for one, and
-/// if its majority never comes it takes nothing, for ever.
+/// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts writes
+/// if a majority of its initial members never starts.
 async fn all_answer(app: &App, needed: &(dyn Fn(&meta::Node) -> bool + Sync), why: &str) -> Result<(), ApiError> {
     let state = app.cluster.views.current();
     let deadline = app.cluster.clock.monotonic() + SIGN_OF_LIFE;
@@ -407,7 +409,7 @@ async fn all_answer(app: &App, needed: &(dyn Fn(&meta::Node) -> bool + Sync), wh
     }
 }
 
-/// Nodes, as messages name them.
+/// Formats nodes for an error message.
 fn list(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     ids.join(" and ")
@@ -417,7 +419,7 @@ fn conflict(text: String) -> ApiError {
     ApiError::of(&meta::Refusal::Conflict(text))
 }
 
-/// Waits for everything meta has decided: what is said about a node is about the one that has the name now.
+/// Catches up with meta, so that a node name resolves to the node that has it now.
 async fn current(app: &App) -> Result<(), ApiError> {
     app.cluster.barrier().await.map(drop).map_err(|e| ApiError::of(&e))
 }
@@ -438,7 +440,7 @@ async fn named(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError>
 fn one(nodes: &BTreeSet<NodeId>) -> Result<NodeId, ApiError> {
     match nodes.first() {
         Some(node) if nodes.len() == 1 => Ok(*node),
-        _ => Err(ApiError::parameter("node", "is given more than once: name one after the other")),
+        _ => Err(ApiError::parameter("node", "is given more than once: name one node per request")),
     }
 }
 
@@ -447,7 +449,7 @@ async fn propose(app: &App, command: Command) -> Result<Response, ApiError> {
         Answer::Done => Ok(no_data()),
         Answer::Refused(refusal) => Err(ApiError::of(&refusal)),
         Answer::Committed(_) | Answer::Joined { .. } | Answer::Leased(_) => {
-            Err(ApiError::new(ErrorType::Internal, "meta answered another question"))
+            Err(ApiError::new(ErrorType::Internal, "unexpected reply from meta"))
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Writes the samples of a whole cluster to the bucket.
+//! Flushes the whole cluster to the bucket.
 //!
-//! *Invariants:* it is done when each shard was flushed by a node that led it all the while, and the logs of all tables in the bucket
-//! have what meta decided until then.
+//! *Invariants:* success means that each shard was flushed by a node that led it throughout, and that every table log
+//! in the bucket has all versions committed by meta up to then.
 //!
-//! *Not here:* the flush of a node (`ingest::flush`).
+//! *Not here:* flushing one node (`ingest::flush`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,17 +18,17 @@ use crate::meta;
 use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
 
-/// How long a node may take to flush what it leads.
+/// How long a node may take to flush the shards it leads.
 const FLUSH: Duration = Duration::from_secs(300);
-/// How often nodes are asked again while shards change their leaders.
+/// Maximum attempts while shards are changing leaders.
 const ROUNDS: u32 = 20;
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long the bucket may take for the logs of the tables.
+/// How long to wait for the table logs to reach the bucket.
 const COPIES: Duration = Duration::from_secs(60);
 
 /// `POST /api/v1/admin/cluster/flush`.
 pub async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
-    // In a task of its own: a client that goes away must not stop it between its steps.
+    // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     let work = tokio::spawn(async move {
         flush_shards(&app).await?;
         copied(&app).await
@@ -54,13 +54,13 @@ async fn flush_shards(app: &App) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorType::Unavailable, lacking))
 }
 
-/// The shards that a node has flushed, or why it has not.
+/// Flushes one node and returns the shards it flushed.
 async fn flush_on(app: &App, node: NodeId) -> Result<Vec<GroupId>, String> {
     if app.cluster.peers.me().map(|me| me.node) == Some(node) {
         return app.ingest.flush_now().await.map_err(|e| e.to_string());
     }
     let answered = tokio::time::timeout(FLUSH, app.cluster.peers.flush(node, FLUSH)).await;
-    let groups = answered.map_err(|_| format!("no answer within {} s", FLUSH.as_secs()))?.map_err(|e| e.reason())?;
+    let groups = answered.map_err(|_| format!("timed out after {} s", FLUSH.as_secs()))?.map_err(|e| e.reason())?;
     Ok(groups.into_iter().map(GroupId).collect())
 }
 
@@ -68,7 +68,7 @@ fn shards_of(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
     state.epochs.iter().flat_map(|map| map.ids().map(|shard| meta::shard_group(map.epoch, shard)))
 }
 
-/// Waits until the bucket has all versions of tables that are decided now.
+/// Waits until the bucket has all table versions committed so far.
 async fn copied(app: &App) -> Result<(), ApiError> {
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let mut views = app.cluster.views.clone();
@@ -83,7 +83,7 @@ async fn copied(app: &App) -> Result<(), ApiError> {
     let all = async { while missing(&views.current()) > 0 && views.changed().await.is_some() {} };
     if tokio::time::timeout(COPIES, all).await.is_err() {
         let missing = missing(&app.cluster.views.current());
-        let what = format!("the samples are flushed, but the bucket does not take the logs of {missing} tables");
+        let what = format!("the samples are flushed, but the logs of {missing} tables have not reached the bucket");
         return Err(ApiError::new(ErrorType::Unavailable, what));
     }
     Ok(())

@@ -1,13 +1,13 @@
-//! Web pages of other origins: they may read, as with Prometheus, and change nothing.
+//! Cross-origin requests: reads are allowed, as in Prometheus, and changes are rejected.
 //!
-//! Browsers send forms and plain texts to any host without asking it first, and say in `Origin` for which page. So a request
-//! that changes something is refused when that page is neither of the host it was sent to nor of `external_url`.
-//! `X-Forwarded-Host` counts like `Host`: proxies that replace the one tell it in the other, and no page can set it, since
-//! browsers ask (`OPTIONS`) before they send a header of that kind to another origin, and are told no.
+//! Browsers send forms and plain text to any host without a preflight request, and name the page in `Origin`. A
+//! mutating request is therefore rejected unless its origin matches the request's host or `external_url`.
+//! `X-Forwarded-Host` counts as `Host`: proxies that rewrite `Host` put the original there. A page cannot forge it,
+//! because that header requires a preflight (`OPTIONS`), which does not allow it.
 //!
-//! *Invariants:* nothing is said about origins to a client that names none. `OPTIONS` is answered without a body.
+//! *Invariants:* CORS headers are sent only if the request has an `Origin`. The response to `OPTIONS` has no body.
 //!
-//! *Not here:* who may read what: tokens and cookies are a proxy's matter.
+//! *Not here:* authentication (`access`, or a proxy).
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -24,8 +24,8 @@ const HEADERS: HeaderValue = HeaderValue::from_static("Accept, Authorization, Co
 
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
-/// For routes that read: answers `OPTIONS`, and tells browsers that they may pass an answer on. A `POST` reads here too; any
-/// other method that could change something goes through [`guard`].
+/// Middleware for read routes: handles `OPTIONS` and adds CORS headers. `POST` is a read on these routes; other methods
+/// go through [`guard`].
 pub async fn cors(state: State<App>, request: Request, next: Next) -> Response {
     let origin = request.headers().get(header::ORIGIN).cloned();
     let mut response = match *request.method() {
@@ -44,7 +44,7 @@ pub async fn cors(state: State<App>, request: Request, next: Next) -> Response {
     response
 }
 
-/// For all other routes: refuses what would change something for a page of another origin.
+/// Middleware for all other routes: rejects mutating cross-origin requests.
 pub async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     if reads || !request.headers().contains_key(header::ORIGIN) {
@@ -61,7 +61,7 @@ pub async fn guard(State(app): State<App>, request: Request, next: Next) -> Resp
     ApiError::new(ErrorType::Forbidden, text).into_response()
 }
 
-/// The origin a request names, if that is neither the host it was sent to nor that of `external_url`.
+/// Returns the request's origin if it matches neither the request's host nor `external_url`.
 fn foreign_origin(uri: &Uri, headers: &HeaderMap, external_url: &str) -> Option<String> {
     let external = Url::parse(external_url).ok().map(|url| url.origin());
     // HTTP/2 has the host in the URI.
@@ -70,7 +70,7 @@ fn foreign_origin(uri: &Uri, headers: &HeaderMap, external_url: &str) -> Option<
     let forwarded = texts(headers, HeaderName::from_static(FORWARDED_HOST));
     hosts.extend(forwarded.into_iter().flat_map(|list| list.split(',')).map(str::trim));
     let is_own = |origin: &&str| {
-        // `null`, which pages without an origin of their own send, is no URL.
+        // Pages with an opaque origin send `null`, which is not a URL.
         let Ok(page) = Url::parse(origin) else { return false };
         // Behind a proxy the scheme of the request is unknown, so the default port is that of the page's scheme.
         let is_host = |host: &&str| {

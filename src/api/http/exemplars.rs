@@ -1,8 +1,8 @@
 //! Exemplars of the series a query selects.
 //!
-//! *Invariants:* shapes are those of Prometheus; a query without a selector has no data.
+//! *Invariants:* responses have Prometheus' shape; a query without a selector returns no data.
 //!
-//! *Not here:* finding them (`query::lookup`).
+//! *Not here:* the look-up (`query::lookup`).
 
 use std::io::Write;
 
@@ -45,8 +45,8 @@ pub async fn exemplars(State(app): State<App>, Tenant(tenant): Tenant, params: P
     Ok(enveloped(List::new(value.into_iter(), push_series), &[], &[], active))
 }
 
-/// The conditions of all selectors of a query, each list once.
-#[allow(clippy::mutable_key_type, reason = "matchers are told apart by name, comparison and value alone")]
+/// The distinct matcher lists of a query's selectors.
+#[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
 fn selectors_of(ast: &Ast) -> Vec<Vec<Matcher>> {
     let (mut selectors, mut known) = (Vec::new(), HashSet::new());
     for id in ast.post_order(ast.root) {

@@ -1,7 +1,7 @@
-//! Federation: the newest samples as text, for another Prometheus to scrape, or as messages where it prefers them.
+//! Federation: the newest samples as text or protobuf, for a Prometheus server to scrape.
 //!
-//! *Invariants:* metrics come in order of their names, each family in one piece. Native histograms with exponential
-//! buckets have no text form and are left out there; those with custom buckets are written as classic ones.
+//! *Invariants:* metrics are sorted by name, and each family is contiguous. Native histograms with exponential buckets
+//! have no text form and are omitted from it; those with custom buckets are written as classic histograms.
 //!
 //! *Not here:* finding the samples (`query::newest`), our own metrics (`api::http::health`).
 //!
@@ -27,9 +27,9 @@ use crate::model::{Histogram, Labels, METRIC_NAME};
 use crate::promql::exec::column::Sample;
 use crate::query::{Done, Job, Newest, QueryKind};
 
-/// What a client says that reads any name in quotes.
+/// `Accept` parameter of clients that support quoted UTF-8 names.
 const ANY_NAME: &str = "escaping=allow-utf-8";
-/// The message of a family of metrics.
+/// Protobuf message type of a metric family.
 const FAMILY: &str = "io.prometheus.client.MetricFamily";
 
 /// `GET /federate`.
@@ -58,7 +58,6 @@ pub async fn federate(State(app): State<App>, Tenant(tenant): Tenant, headers: H
     }
 }
 
-/// How the page is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     Text,
@@ -66,7 +65,7 @@ enum Form {
 }
 
 impl Form {
-    /// The known form that `accept` gives the highest weight, the first of several; text if it names none.
+    /// The supported format with the highest weight in `accept`; the first on a tie, and text by default.
     fn preferred(accept: &str) -> Self {
         let (mut best, mut best_weight) = (Self::Text, 0.0);
         for range in accept.split(',') {
@@ -101,10 +100,10 @@ impl Form {
     }
 }
 
-/// The page in the making.
+/// Incremental encoder for the text format.
 struct Page {
     rest: std::vec::IntoIter<Newest>,
-    /// Name of the family before, and whether it is one of histograms.
+    /// Name of the previous family, and whether it is a histogram.
     family: Option<(String, bool)>,
     any_name: bool,
 }
@@ -143,7 +142,7 @@ impl Page {
         }
     }
 
-    /// Cumulative buckets, sum, count.
+    /// Writes cumulative buckets, sum and count.
     fn write_histogram(&self, out: &mut Vec<u8>, newest: &Newest, h: &Histogram) {
         let filled = buckets(h);
         let mut filled = filled.iter().peekable();
@@ -188,7 +187,7 @@ impl Page {
         self.write_name(out, &format!("{name}{suffix}"), is_legacy_metric_name(name));
     }
 
-    /// A name as it is; one that old readers do not know in quotes, or for them with `_` where they stumble.
+    /// Writes a name. A non-legacy name is quoted if the client supports UTF-8, and escaped with `_` otherwise.
     fn write_name(&self, out: &mut Vec<u8>, name: &str, plain: bool) {
         if plain {
             out.extend_from_slice(name.as_bytes());
@@ -202,7 +201,7 @@ impl Page {
     }
 }
 
-/// A name for readers that know old ones only: with `_` where they stumble.
+/// Escapes a name for legacy clients by replacing invalid characters with `_`.
 fn legible(name: &str) -> String {
     let digit_first = name.starts_with(|c: char| c.is_ascii_digit()).then_some('_');
     let plain = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' });

@@ -1,24 +1,24 @@
-//! Queries of URLs and forms, read as Go's `net/http` reads them for Prometheus.
+//! Parses query strings and forms as Go's `net/http` does for Prometheus.
 //!
-//! *Invariants:* a pair that cannot be read is left out and the others count; the problem is kept for those who ask.
+//! *Invariants:* a malformed pair is skipped and the others are kept. The first error is recorded for handlers that
+//! check it.
 //!
-//! *Not here:* what the parameters mean (`api::http::params`).
+//! *Not here:* the meaning of parameters (`api::http::params`).
 
 use crate::model::labels::Quoted;
 
-/// Most parameters of a URL, or of a form: each takes far more room than its two bytes at least.
+/// Maximum parameters per URL or form: two bytes of input use far more memory once decoded.
 pub const MOST_PAIRS: usize = 10_000;
 
-/// Decoded pairs in order, and what was wrong first.
+/// Decoded name-value pairs, in order.
 #[derive(Debug, Clone, Default)]
 pub struct Form {
-    /// Names and values.
     pub pairs: Vec<(String, String)>,
-    /// What could not be read.
+    /// The first parse error.
     pub problem: Option<String>,
 }
 
-/// More than [`MOST_PAIRS`].
+/// The input has more than [`MAX_PAIRS`] parameters.
 #[derive(Debug, PartialEq, Eq)]
 pub struct TooMany;
 
@@ -44,7 +44,7 @@ impl Form {
         Ok(())
     }
 
-    /// Keeps a problem, unless there was one before.
+    /// Records an error if it is the first.
     pub fn note(&mut self, problem: String) {
         self.problem.get_or_insert(problem);
     }
@@ -84,7 +84,7 @@ fn unescape(text: &[u8]) -> Result<String, String> {
     Ok(String::from_utf8(out).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
-/// The byte that the first two hexadecimal digits name.
+/// Decodes the first two hexadecimal digits as a byte.
 pub fn hex_pair(text: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
     Some((digit(0)? * 16 + digit(1)?) as u8)
@@ -95,14 +95,13 @@ pub fn hex_pair(text: &[u8]) -> Option<u8> {
 pub struct MediaType {
     /// Type and subtype, in lower case.
     pub name: String,
-    /// Parameters, their names in lower case; none if one cannot be read.
+    /// Parameters with lower-case names; empty if any is malformed.
     pub parameters: Vec<(String, String)>,
-    /// What is wrong with the parameters.
+    /// The error from parsing the parameters.
     pub problem: Option<&'static str>,
 }
 
 impl MediaType {
-    /// Reads a header's value.
     pub fn parse(text: &str) -> Self {
         let (name, mut rest) = text.split_at(text.find(';').unwrap_or(text.len()));
         let mut read = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
@@ -119,13 +118,12 @@ impl MediaType {
         read
     }
 
-    /// The value of a parameter.
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 }
 
-/// Reads `; name=value` or `; name="value"`; also gives what follows.
+/// Parses `; name=value` or `; name="value"`, and also returns the remaining input.
 fn parameter(text: &str) -> Option<(String, String, &str)> {
     let rest = text.trim_start().strip_prefix(';')?.trim_start();
     let (name, rest) = token(rest);
@@ -134,7 +132,7 @@ fn parameter(text: &str) -> Option<(String, String, &str)> {
         Some(quoted) => unquote(quoted)?,
         None => {
             let (value, rest) = token(rest);
-            // An empty value stands in quotes.
+            // An empty value must be quoted.
             (Some(value.to_owned()).filter(|value| !value.is_empty())?, rest)
         }
     };
@@ -146,14 +144,14 @@ fn token(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c| !is_token(c)).unwrap_or(text.len()))
 }
 
-/// What stands before the closing quote, and what follows it.
+/// Returns the unescaped text before the closing quote, and the remaining input.
 fn unquote(text: &str) -> Option<(String, &str)> {
     let mut out = String::new();
     let mut chars = text.char_indices();
     while let Some((at, c)) = chars.next() {
         match c {
             '"' => return Some((out, &text[at + 1..])),
-            // Only what needs it is escaped: browsers send paths of Windows as they are.
+            // A backslash escapes only quotes and backslashes: browsers send Windows paths unescaped.
             '\\' if text[at + 1..].starts_with(['"', '\\']) => out.extend(chars.next().map(|(_, c)| c)),
             c => out.push(c),
         }
@@ -161,10 +159,10 @@ fn unquote(text: &str) -> Option<(String, &str)> {
     None
 }
 
-/// Names and values of the parts of a body; `None` if it does not end as it should.
+/// Names and values of a multipart body; `None` if it is malformed or truncated.
 fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
     let line = format!("\r\n--{boundary}");
-    // The first one may stand at the very beginning.
+    // The first boundary needs no preceding line break.
     let mut rest = match body.strip_prefix(&line.as_bytes()[2..]) {
         Some(rest) => rest,
         None => after(body, line.as_bytes())?.1,
@@ -192,7 +190,7 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
     Some(pairs)
 }
 
-/// What stands before and after the first `wanted`.
+/// Splits `text` around the first `separator`.
 fn after<'a>(text: &'a [u8], wanted: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let at = text.windows(wanted.len()).position(|w| w == wanted)?;
     Some((&text[..at], &text[at + wanted.len()..]))

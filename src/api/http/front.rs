@@ -1,4 +1,4 @@
-//! The HTTP socket before there is anything behind it: a node that joins, or reads its log, says that it is starting.
+//! Serves HTTP during start-up: a node that is joining or replaying its log responds that it is starting.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,12 +10,12 @@ use tower::ServiceExt;
 
 use super::health;
 
-/// Routes that come later than the socket they are served on.
+/// A router whose routes are installed after the socket starts serving.
 #[derive(Clone, Default)]
 pub struct Front(Arc<OnceLock<Router>>);
 
 impl Front {
-    /// What the socket is served with from the first moment on.
+    /// Returns the router to serve from the start.
     pub fn router(&self) -> Router {
         let routes = Arc::clone(&self.0);
         Router::new().fallback(move |request: Request| async move {
@@ -26,9 +26,9 @@ impl Front {
         })
     }
 
-    /// Serves everything from now on.
+    /// Installs the real routes.
     pub fn open(&self, routes: Router) {
-        // Only the first routes count; a node builds them once.
+        // Only the first call has an effect; a node builds its routes once.
         self.0.get_or_init(|| routes);
     }
 }

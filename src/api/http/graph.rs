@@ -1,6 +1,6 @@
-//! Where notifications link to: the result of a query now, as a page without scripts.
+//! The page that notifications link to: the current result of a query, without scripts.
 //!
-//! *Invariants:* what others wrote, the query and labels, is text in the page.
+//! *Invariants:* untrusted input (the query and labels) is HTML-escaped.
 //!
 //! *Not here:* an expression browser.
 
@@ -20,7 +20,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::promql::histogram;
 use crate::query::QueryRequest;
 
-/// Most series that are shown.
+/// Maximum number of series shown.
 const MOST: usize = 1000;
 
 /// `GET /graph`.

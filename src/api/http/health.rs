@@ -1,8 +1,8 @@
-//! Health, readiness, metrics, and the page a browser finds.
+//! Health, readiness, metrics and the index page.
 //!
-//! *Invariants:* ready means: a write and a query would be served now.
+//! *Invariants:* a ready node can serve a write and a query now.
 //!
-//! *Not here:* what is measured (each module's `Metrics`).
+//! *Not here:* metric definitions (each module's `Metrics`).
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
@@ -16,40 +16,39 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock};
 use crate::ingest::senders::ClockDoubt;
 use crate::telemetry::Exposition;
 
-/// Whether the node takes requests.
+/// Whether the node accepts requests.
 #[derive(Debug, Default)]
 pub struct Readiness {
     phase: AtomicU8,
     alone: AtomicBool,
 }
 
-/// Tells a node that starts from one that stops, as Prometheus does.
+/// Distinguishes a stopping node from a starting one, as in Prometheus.
 pub(super) const STOPPING_HEADER: &str = "x-prometheus-stopping";
 
 const READY: u8 = 1;
 const STOPPING: u8 = 2;
 
 impl Readiness {
-    /// From now on requests are served; not if the node stops already.
+    /// Marks the node as ready, unless it is already stopping.
     pub fn set_ready(&self) {
-        // What else it may be is said by `is_ready`.
+        // The exchange fails only if the node is already ready or stopping.
         let _ = self.phase.compare_exchange(0, READY, Ordering::AcqRel, Ordering::Acquire);
     }
 
-    /// From now on load balancers should look elsewhere.
+    /// Marks the node as stopping, so that load balancers route around it.
     pub fn set_stopping(&self) {
         self.phase.store(STOPPING, Ordering::Release);
     }
 
-    /// Whether none of the others is reached: without a majority nothing can be acknowledged or read.
+    /// Records whether all other nodes are unreachable: without a majority nothing can be acknowledged or read.
     pub fn set_alone(&self, alone: bool) {
         if self.alone.swap(alone, Ordering::AcqRel) != alone {
-            let said = if alone { "not ready: no other node is reached" } else { "other nodes are reached again" };
+            let said = if alone { "not ready: no other node is reachable" } else { "other nodes are reachable again" };
             tracing::warn!("{said}");
         }
     }
 
-    /// Whether requests are served.
     pub fn is_ready(&self) -> bool {
         self.phase.load(Ordering::Acquire) == READY && !self.alone.load(Ordering::Acquire)
     }
@@ -57,7 +56,7 @@ impl Readiness {
 
 /// `GET /-/ready`.
 pub async fn ready(State(app): State<App>) -> Response {
-    // Other nodes would take over what this one leads.
+    // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
     let is_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
     if app.ready.is_ready() && !is_full {
         let doubt = app.ingest.senders.doubt(app.cluster.clock.monotonic()).map_or_else(String::new, doubted_clock);
@@ -69,7 +68,7 @@ pub async fn ready(State(app): State<App>) -> Response {
     let lacks = match (is_removed, stopping) {
         (true, _) => Some("this node was removed from its cluster".to_owned()),
         (false, true) => None,
-        (false, false) if is_full => Some("the disk of data_dir is full, and writes wait for room".to_owned()),
+        (false, false) if is_full => Some("the disk of data_dir is full, and writes wait for free space".to_owned()),
         (false, false) => app.cluster.lack().await,
     };
     let said = lacks.map_or_else(|| "Service Unavailable\n".to_owned(), |why| format!("Service Unavailable: {why}\n"));
@@ -79,7 +78,7 @@ pub async fn ready(State(app): State<App>) -> Response {
     response
 }
 
-/// A line about this machine's clock if it is wrong. The node serves as well as others: it goes by the time of the cluster.
+/// Returns a warning line if this machine's clock is off. The node stays ready, because it uses cluster time.
 fn wrong_clock(clock: &dyn Clock) -> String {
     let off = clock.off_by(clock.machine_ms());
     if off.abs() <= CLOCK_TOLERANCE_MS {
@@ -89,7 +88,7 @@ fn wrong_clock(clock: &dyn Clock) -> String {
     format!("The clock of this machine is {} s {side} those of the other nodes: set it.\n", off.abs() / 1000)
 }
 
-/// The same of a node that is alone, where only senders can say so.
+/// Returns the clock warning for a single-node cluster, where sample timestamps are the only reference.
 fn doubted_clock(doubt: ClockDoubt) -> String {
     let (senders, seconds) = (doubt.senders, doubt.ahead_ms.abs() / 1000);
     let side = if doubt.ahead_ms > 0 { "ahead of" } else { "behind" };
@@ -111,7 +110,7 @@ pub async fn metrics(State(app): State<App>, headers: HeaderMap) -> Response {
     }
 }
 
-/// `GET /`: where things are.
+/// `GET /`: links to the main endpoints.
 pub async fn index() -> Html<&'static str> {
     Html(
         "<!doctype html><title>Metrolith</title><h1>Metrolith</h1><ul>\

@@ -1,9 +1,10 @@
-//! Values of queries as JSON, written piece by piece.
+//! Incremental JSON encoding of query results.
 //!
-//! *Invariants:* bytes are those of Prometheus: timestamps in seconds with up to three decimals, values as strings in
-//! Go's shortest form, histograms with their non-empty buckets in ascending order. A series that was written is dropped.
+//! *Invariants:* the output matches Prometheus byte for byte: timestamps in seconds with up to three decimals, values
+//! as strings in Go's shortest form, histograms with their non-empty buckets ascending. Each series is dropped once
+//! written.
 //!
-//! *Not here:* the envelope (`api::http::reply`), figures (`api::http::stats`).
+//! *Not here:* the envelope (`api::http::reply`), statistics (`api::http::stats`).
 
 use std::io::Write;
 
@@ -14,11 +15,11 @@ use crate::model::{Histogram, Labels};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 
-/// `{"resultType":…,"result":…}`, and `"stats":…` where they are given.
+/// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
 pub struct QueryData {
     head: Option<&'static str>,
     result: Written,
-    /// What follows the result.
+    /// JSON that follows the result.
     tail: String,
 }
 
@@ -29,7 +30,7 @@ enum Written {
 }
 
 impl QueryData {
-    /// A value, and figures as JSON.
+    /// `stats` is already encoded as JSON.
     pub fn new(value: QueryValue, stats: Option<String>) -> Self {
         let (head, result) = match value {
             QueryValue::Scalar(t, v) => {
@@ -61,14 +62,14 @@ impl Pieces for QueryData {
     }
 }
 
-/// A list of series, cut between samples: one series may be larger than many others together.
+/// Encodes a matrix. Chunks may end between samples, because a single series can be very large.
 struct Matrix {
     rest: std::vec::IntoIter<RangeSeries>,
     begun: bool,
     current: Option<Open>,
 }
 
-/// A series of which some samples are written.
+/// A partly written series.
 struct Open {
     series: RangeSeries,
     floats: usize,
@@ -105,7 +106,7 @@ impl Pieces for Matrix {
 }
 
 impl Open {
-    /// Appends samples; `true` when the piece is full before the series is.
+    /// Appends samples; returns `true` if the chunk fills up before the series ends.
     fn write(&mut self, out: &mut Vec<u8>) -> bool {
         let Self { series, floats, histograms } = self;
         write_samples(out, "values", &series.floats, floats, |out, (t, v)| push_float(out, *t, *v))
@@ -173,7 +174,7 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     push_time(out, t);
     let _ = write!(out, ",{{\"count\":\"{}\",\"sum\":\"{}\"", format_json(h.count), format_json(h.sum));
     let mut separator = ",\"buckets\":[";
-    // Prometheus leaves out a zero bucket that does not hold something, one of less than nothing too; other buckets stay.
+    // Prometheus omits the zero bucket unless its count is positive; other negative buckets are kept.
     let is_zero = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
     for b in buckets(h).iter().filter(|b| b.count != 0.0 && (b.count > 0.0 || !is_zero(b))) {
         let rule = match (b.lower_inclusive, b.upper_inclusive) {
@@ -189,7 +190,7 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     out.extend_from_slice(if separator == "," { b"]}]" } else { b"}]" });
 }
 
-/// `[time,value]` as a text.
+/// Encodes `[time,value]`.
 fn at(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = vec![b'['];
     push_time(&mut out, t);
@@ -199,7 +200,7 @@ fn at(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// A sample's value: most are whole, and need no search for the shortest digits.
+/// Appends a sample value. Most are integers, which skip the search for the shortest representation.
 pub fn push_number(out: &mut Vec<u8>, v: f64) {
     const EXACT: f64 = (1u64 << 53) as f64;
     let whole = v as i64;
@@ -209,7 +210,7 @@ pub fn push_number(out: &mut Vec<u8>, v: f64) {
     };
 }
 
-/// Seconds with the fraction only where there is one.
+/// Appends a time in seconds, omitting a zero fraction.
 pub fn push_time(out: &mut Vec<u8>, ms: i64) {
     let (seconds, fraction) = (ms / 1000, (ms % 1000).unsigned_abs());
     if ms < 0 && seconds == 0 {
@@ -222,7 +223,7 @@ pub fn push_time(out: &mut Vec<u8>, ms: i64) {
     }
 }
 
-/// A label set as an object; its texts are not escaped for HTML, unlike all others.
+/// Appends a label set as an object. Unlike other strings, labels are not HTML-escaped.
 pub fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
     out.push(b'{');
     for (i, (name, value)) in labels.iter().enumerate() {
@@ -237,7 +238,7 @@ pub fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
 }
 
 fn push_string(out: &mut Vec<u8>, text: &str) {
-    // Writing a text to a Vec cannot fail.
+    // Writing a string to a Vec cannot fail.
     let _ = serde_json::to_writer(out, text);
 }
 
@@ -287,7 +288,7 @@ mod tests {
         );
     }
 
-    /// `g - 3*g` has only buckets of less than nothing (`allFloatBucketIterator` of Prometheus' `histogram` package).
+    /// `g - 3*g` has only negative bucket counts (see `allFloatBucketIterator` in Prometheus' `histogram` package).
     #[test]
     fn a_negative_zero_bucket_is_not_shown() {
         let spans = vec![Span { offset: 0, length: 1 }];

@@ -1,8 +1,8 @@
 //! Series, label names, label values and metadata.
 //!
-//! *Invariants:* lists are sorted and have no duplicates; a cut by `limit` is said in a warning.
+//! *Invariants:* lists are sorted and have no duplicates; truncation by `limit` adds a warning.
 //!
-//! *Not here:* finding them (`query::lookup`).
+//! *Not here:* the look-ups (`query::lookup`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -64,17 +64,17 @@ pub async fn values(
     Ok(list(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
 }
 
-/// The label that the path names.
+/// Extracts the label name from the path.
 pub struct LabelName(String);
 
 impl<S: Send + Sync> FromRequestParts<S> for LabelName {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Response> {
-        // Taken from the path itself: the router's own decoding refuses names that are not UTF-8 in its own words.
+        // Decode the raw path: axum's extractor would reject invalid UTF-8 with its own error message.
         let path = parts.uri.path().strip_suffix("/values").unwrap_or_default();
         let name: Vec<u8> = percent_decode_str(path.rsplit('/').next().unwrap_or_default()).collect();
-        // Prometheus finds its routes by the decoded path.
+        // Prometheus routes on the decoded path.
         if name.contains(&b'/') {
             return Err(paths::not_found().await);
         }
@@ -86,13 +86,13 @@ impl<S: Send + Sync> FromRequestParts<S> for LabelName {
     }
 }
 
-/// The job of a look-up; its text are its selectors.
+/// Describes a look-up as a job, with its selectors as the text.
 fn job(tenant: TenantId, kind: QueryKind, params: &Params) -> Job {
     let selectors: Vec<&str> = params.all("match[]").collect();
     Job { tenant, kind, text: selectors.join(", "), times: None }
 }
 
-/// One metric's metadata in an answer.
+/// One metadata entry in a response.
 #[derive(Serialize)]
 struct MetadataItem<'a> {
     #[serde(rename = "type")]
@@ -126,7 +126,7 @@ pub async fn metadata(State(app): State<App>, Tenant(tenant): Tenant, params: Pa
     Ok(enveloped(ByMetric { rows: rows.into_iter(), last: None }, &[], &[], active))
 }
 
-/// Metadata as an object of lists, written row by row: texts may be long, and are in memory once for all who ask.
+/// Encodes metadata as an object of lists, row by row: the strings may be long, and are shared between requests.
 struct ByMetric {
     /// Sorted by metric.
     rows: std::vec::IntoIter<MetadataRow>,
@@ -156,13 +156,13 @@ impl Pieces for ByMetric {
     }
 }
 
-/// A number as `metadata` takes them, where 0 means none and a negative one no limit.
+/// Parses an optional integer parameter of `metadata`.
 fn number(params: &Params, name: &str) -> Result<Option<i64>, ApiError> {
     let wrong = |_| ApiError::new(ErrorType::BadData, format!("{name} must be a number"));
     params.get(name).map(|text| text.parse().map_err(wrong)).transpose()
 }
 
-/// Prometheus names the parameter in errors of `series`, and does not in those of names and values.
+/// Parses `match[]` for the label endpoints, whose errors in Prometheus omit the parameter name, unlike `series`.
 fn selectors(params: &Params) -> Result<Vec<Vec<Matcher>>, ApiError> {
     params.selectors().map_err(|e| ApiError::new(ErrorType::BadData, e))
 }
@@ -183,11 +183,11 @@ fn list<T: Send + 'static>(found: Done<BTreeSet<T>>, limit: usize, write: fn(&mu
 }
 
 fn push_text(out: &mut Vec<u8>, text: &str) {
-    // Writing a text to a Vec cannot fail.
+    // Writing a string to a Vec cannot fail.
     let _ = push_html_safe(out, &text);
 }
 
-/// A label name written in the `U__` form: `_` doubled, other characters as `_<hex>_`.
+/// Decodes a label name in the `U__` form: `_` doubled, other characters as `_<hex>_`.
 fn unescape(name: &str) -> String {
     let Some(mut rest) = name.strip_prefix("U__") else { return name.to_owned() };
     let mut out = String::new();
@@ -199,7 +199,7 @@ fn unescape(name: &str) -> String {
             rest = after;
             continue;
         }
-        // No character has more than six digits.
+        // A code point has at most six hexadecimal digits.
         let digits = after.split_once('_').filter(|(hex, _)| hex.len() <= 6 && !hex.starts_with('+'));
         let decoded = digits.and_then(|(hex, after)| {
             let c = char::from_u32(u32::from_str_radix(hex, 16).ok()?)?;

@@ -1,9 +1,19 @@
 //! HTTP: Prometheus' API, remote write, health, metrics.
 //!
-//! *Invariants:* every route is listed in [`router`]; reading routes exist under `/api/v1`, `/prometheus/api/v1`
+//! *Terms:*
+//! - *read API*: Prometheus' query, metadata and status endpoints.
+//! - *admin API*: the endpoints under `/api/v1/admin`, served only with `enable_admin_api`.
+//!
+//! *Flow:*
+//! 1. `server` accepts the connection, and `access` authenticates the request.
+//! 2. Middleware checks the path, origin and role.
+//! 3. The handler extracts tenant and parameters and calls `ingest`, `query`, `alerting` or `meta`.
+//! 4. `reply` and `body` encode and stream the response.
+//!
+//! *Invariants:* every route is listed in [`router`]. The read API is served under `/api/v1`, `/prometheus/api/v1`
 //! (Mimir) and `/api/prom/api/v1` (Cortex).
 //!
-//! *Not here:* what the routes do beyond wording (`ingest`, `query`).
+//! *Not here:* logic beyond decoding requests and encoding responses (`ingest`, `query`).
 
 mod absent;
 mod access;
@@ -56,48 +66,38 @@ use crate::meta;
 use crate::query::Queries;
 use crate::telemetry;
 
-/// Largest form a query may be sent in.
+/// Maximum body size for the read and rule configuration APIs.
 const FORM_BYTES: usize = 4 << 20;
 
-/// Where Prometheus' API for reading is found.
+/// Path prefixes of the read API.
 const READING: [&str; 3] = ["/api/v1", "/prometheus/api/v1", "/api/prom/api/v1"];
 
-/// What handlers share.
+/// State shared by all handlers.
 pub struct Shared {
-    /// The write path.
     pub ingest: Arc<Ingest>,
-    /// Compaction.
     pub compactor: Arc<Compactor>,
-    /// The read path.
     pub queries: Arc<Queries>,
-    /// The shards with a replica here.
+    /// Shards with a local replica.
     pub shards: Shards,
-    /// The way to meta.
     pub cluster: meta::Client,
-    /// Rules and alerts.
     pub rules: Rules,
-    /// The metrics registry.
     pub telemetry: telemetry::Metrics,
-    /// Whether the node takes requests.
     pub ready: Arc<health::Readiness>,
-    /// What the node says of itself.
     pub about: About,
-    /// Whether paths for operators are served.
+    /// Whether the admin API is enabled.
     pub admin: bool,
 }
 
-/// What a node says of itself.
+/// Process details for `status/runtimeinfo`.
 #[derive(Debug, Clone, Default)]
 pub struct About {
-    /// Its name.
     pub node_name: String,
-    /// Directory it was started in.
+    /// Working directory at start-up.
     pub directory: String,
-    /// When it was started, milliseconds.
+    /// Start time in Unix milliseconds.
     pub started_ms: i64,
 }
 
-/// Handle to what handlers share.
 pub type App = Arc<Shared>;
 
 pub use access::{WebConfig, WebError};
@@ -106,7 +106,7 @@ pub use health::Readiness;
 pub use ruler::Rules;
 pub use server::serve;
 
-/// All routes.
+/// Builds the router with all routes.
 pub fn router(app: App) -> Router {
     let writing = Router::new()
         .route("/api/v1/write", post(write::remote_write))
@@ -120,7 +120,7 @@ pub fn router(app: App) -> Router {
         .route("/metrics", get(health::metrics).layer(from_fn(access::sees_all)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
-        // A client waits for the processor longer than for the network.
+        // Stronger compression costs more time than it saves on the network.
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
         .layer(from_fn(access::reads));
     let reading = reading(&app);
@@ -142,16 +142,16 @@ pub fn router(app: App) -> Router {
         .route("/", get(health::index))
         .route("/config", get(status::config_file).layer(from_fn(access::sees_all)))
         .route("/graph", get(graph::graph))
-        // Of an `external_url` with the path that the API has, too.
+        // For an `external_url` that includes the API's `/prometheus` prefix.
         .route("/prometheus/graph", get(graph::graph))
         .layer(from_fn_with_state(Arc::clone(&app), cors::guard))
-        // These let pages of other origins read.
+        // Merged after the guard, because these routes allow cross-origin reads.
         .merge(reading)
         .with_state(app);
     paths::found_by_any_spelling(routes, &READING)
 }
 
-/// The configuration API of rules: at the paths of Mimir, and of Cortex.
+/// The rule configuration API, at Mimir's and Cortex's paths.
 fn configuring() -> Router<App> {
     Router::new()
         .route("/prometheus/config/v1/rules", get(ruler::list))
@@ -171,7 +171,7 @@ fn configuring() -> Router<App> {
         .layer(DefaultBodyLimit::max(FORM_BYTES))
 }
 
-/// Prometheus' API for reading.
+/// Prometheus' read API.
 fn reading(app: &App) -> Router<App> {
     Router::new()
         .route("/query", get(query::instant).post(query::instant))
@@ -211,7 +211,7 @@ fn reading(app: &App) -> Router<App> {
         .route("/cardinality/label_names", get(cardinality::label_names).post(cardinality::label_names))
         .route("/cardinality/label_values", get(cardinality::label_values).post(cardinality::label_values))
         .route("/user_limits", get(cardinality::user_limits))
-        // Answers that are compressed already stay as they are: they name their encoding.
+        // Responses that already have a `Content-Encoding` are not compressed again.
         .route("/read", post(read::read))
         .method_not_allowed_fallback(paths::method_not_allowed)
         .layer(DefaultBodyLimit::max(FORM_BYTES))
@@ -219,7 +219,7 @@ fn reading(app: &App) -> Router<App> {
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
 }
 
-/// What only those should reach who run the node.
+/// Routes of the admin API.
 fn for_operators() -> Router<App> {
     Router::new()
         .route("/flush", post(admin::flush))

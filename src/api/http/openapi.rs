@@ -1,4 +1,4 @@
-//! The API, described for machines: `openapi.yaml`, embedded.
+//! Serves the embedded OpenAPI document, `openapi.yaml`.
 //!
 //! *Invariants:* the document names every path and method of the router, and no other.
 
@@ -10,7 +10,7 @@ use super::reply::ApiError;
 
 const DOCUMENT: &str = include_str!("openapi.yaml");
 
-/// `GET /api/v1/openapi.yaml`. Nothing in the document means another thing in OpenAPI 3.2.
+/// `GET /api/v1/openapi.yaml`. The document has the same meaning in OpenAPI 3.1 and 3.2.
 pub async fn openapi(params: Params) -> Result<Response, ApiError> {
     let version = match params.get("openapi_version") {
         None | Some("3.1") => "3.1.0",
@@ -50,7 +50,7 @@ mod tests {
         methods.map(|(path, method, operation)| (path.clone(), method.clone(), operation)).collect()
     }
 
-    /// What `super::super::router` is made of, read from its text: axum does not tell its routes.
+    /// Parses the routes from the source of `super::super::router`, because axum cannot list them.
     fn routes() -> BTreeSet<(String, String)> {
         let mut prefix = "";
         let mut found = BTreeSet::new();

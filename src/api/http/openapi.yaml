@@ -4,34 +4,34 @@ info:
   version: METROLITH_VERSION
   license: {name: Apache-2.0, identifier: Apache-2.0}
   description: |
-    The HTTP API of a Metrolith node: Prometheus' API for reading, remote write, and what operators ask of a node.
-    Every reading path below `/api/v1` is served below `/prometheus/api/v1` and `/api/prom/api/v1` too.
+    The HTTP API of a Metrolith node: Prometheus' read API, remote write and the admin API.
+    Every read path under `/api/v1` is served under `/prometheus/api/v1` and `/api/prom/api/v1` too.
 
     Times are unix seconds with fractions, or RFC 3339. Durations are seconds, or Prometheus durations such as `1h30m`.
-    A tenant names itself by the header `X-Scope-OrgID`; without it, it is `anonymous`. Where a path takes GET and POST, a
+    The `X-Scope-OrgID` header selects the tenant, `anonymous` by default. If a path accepts GET and POST, a
     POST carries the same parameters in a form.
 servers:
 - {url: /}
 tags:
 - {name: query, description: PromQL}
 - {name: series, description: 'Labels, series, metadata, exemplars'}
-- {name: search, description: Search among names and values}
+- {name: search, description: Search of names and values}
 - {name: write, description: Ingestion}
 - {name: transfer, description: Remote read and federation}
 - {name: rules, description: 'Recording and alerting rules, and their alerts'}
-- {name: status, description: What the node is and does}
-- {name: prometheus, description: 'Parts of Prometheus a node has none of, answered empty'}
-- {name: operators, description: 'Health, metrics; paths that need `enable_admin_api`'}
+- {name: status, description: Node and cluster status}
+- {name: prometheus, description: Prometheus endpoints that do not apply and return empty results}
+- {name: operators, description: 'Health, metrics and the admin API (`enable_admin_api`)'}
 paths:
   /api/v1/query:
     get:
       tags: [query]
       operationId: query
-      summary: Evaluates an expression at one moment
+      summary: Evaluates an instant query
       parameters:
       - {$ref: '#/components/parameters/tenant'}
       - {$ref: '#/components/parameters/query'}
-      - {name: time, in: query, description: 'When; now, if not given', schema: {$ref: '#/components/schemas/Time'}}
+      - {name: time, in: query, description: Evaluation time; defaults to now, schema: {$ref: '#/components/schemas/Time'}}
       - {$ref: '#/components/parameters/timeout'}
       - {$ref: '#/components/parameters/limit'}
       - {$ref: '#/components/parameters/lookback_delta'}
@@ -43,7 +43,7 @@ paths:
     post:
       tags: [query]
       operationId: query_form
-      summary: Evaluates an expression at one moment
+      summary: Evaluates an instant query
       parameters: &tenant [{$ref: '#/components/parameters/tenant'}]
       requestBody: {$ref: '#/components/requestBodies/QueryForm'}
       responses: *query_replies
@@ -51,13 +51,13 @@ paths:
     get:
       tags: [query]
       operationId: query_range
-      summary: Evaluates an expression at each step of a range
+      summary: Evaluates a range query
       parameters:
       - {$ref: '#/components/parameters/tenant'}
       - {$ref: '#/components/parameters/query'}
-      - {name: start, in: query, required: true, description: First step, schema: {$ref: '#/components/schemas/Time'}}
-      - {name: end, in: query, required: true, description: 'No step is after it', schema: {$ref: '#/components/schemas/Time'}}
-      - {name: step, in: query, required: true, description: 'From step to step; at most 11,000 fit into the range', schema: {$ref: '#/components/schemas/Duration'}}
+      - {name: start, in: query, required: true, description: Time of the first step, schema: {$ref: '#/components/schemas/Time'}}
+      - {name: end, in: query, required: true, description: End of the range (inclusive), schema: {$ref: '#/components/schemas/Time'}}
+      - {name: step, in: query, required: true, description: 'Step width; the range may span at most 11,000 steps', schema: {$ref: '#/components/schemas/Duration'}}
       - {$ref: '#/components/parameters/timeout'}
       - {$ref: '#/components/parameters/limit'}
       - {$ref: '#/components/parameters/lookback_delta'}
@@ -67,7 +67,7 @@ paths:
     post:
       tags: [query]
       operationId: query_range_form
-      summary: Evaluates an expression at each step of a range
+      summary: Evaluates a range query
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/QueryForm'}
       responses: *query_replies
@@ -79,7 +79,7 @@ paths:
       parameters: [{$ref: '#/components/parameters/query'}]
       responses: &text_replies
         '200':
-          description: The text
+          description: The formatted expression
           content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {type: string}}}]}}}
         default: {$ref: '#/components/responses/Error'}
     post:
@@ -119,7 +119,7 @@ paths:
         '200':
           description: Exemplars by series
           content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {type: array, items: {$ref: '#/components/schemas/Exemplars'}}}}]}}}
-        '204': {description: The expression selects no series}
+        '204': {description: The expression has no selector}
         default: {$ref: '#/components/responses/Error'}
     post:
       tags: [series]
@@ -132,7 +132,7 @@ paths:
     get:
       tags: [series]
       operationId: series
-      summary: Series that fulfil any of the selectors
+      summary: Series that match any of the selectors
       parameters:
       - {$ref: '#/components/parameters/tenant'}
       - {name: 'match[]', in: query, required: true, description: A selector, schema: {type: array, items: {type: string}}}
@@ -141,13 +141,13 @@ paths:
       - {$ref: '#/components/parameters/limit'}
       responses: &series_replies
         '200':
-          description: Their labels
+          description: Label sets
           content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {type: array, items: {$ref: '#/components/schemas/Labels'}}}}]}}}
         default: {$ref: '#/components/responses/Error'}
     post:
       tags: [series]
       operationId: series_form
-      summary: Series that fulfil any of the selectors
+      summary: Series that match any of the selectors
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/SelectorsForm'}
       responses: *series_replies
@@ -155,7 +155,7 @@ paths:
     get:
       tags: [series]
       operationId: labels
-      summary: Names of labels
+      summary: Label names
       parameters: &look_up
       - {$ref: '#/components/parameters/tenant'}
       - {$ref: '#/components/parameters/match'}
@@ -164,13 +164,13 @@ paths:
       - {$ref: '#/components/parameters/limit'}
       responses: &texts_replies
         '200':
-          description: Texts, sorted
+          description: Sorted strings
           content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {type: array, items: {type: string}}}}]}}}
         default: {$ref: '#/components/responses/Error'}
     post:
       tags: [series]
       operationId: labels_form
-      summary: Names of labels
+      summary: Label names
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/SelectorsForm'}
       responses: *texts_replies
@@ -194,9 +194,9 @@ paths:
       summary: Type, help and unit of metrics
       parameters:
       - {$ref: '#/components/parameters/tenant'}
-      - {name: metric, in: query, description: Of this metric only, schema: {type: string}}
-      - {name: limit, in: query, description: 'Most metrics; negative: any number', schema: {type: integer}}
-      - {name: limit_per_metric, in: query, description: 'Most entries of a metric; 0 or less: any number', schema: {type: integer}}
+      - {name: metric, in: query, description: Filter by metric name, schema: {type: string}}
+      - {name: limit, in: query, description: Maximum number of metrics; negative means unlimited, schema: {type: integer}}
+      - {name: limit_per_metric, in: query, description: Maximum entries per metric; 0 or less means unlimited, schema: {type: integer}}
       responses:
         '200':
           description: Entries by metric
@@ -206,9 +206,9 @@ paths:
     get:
       tags: [search]
       operationId: search_metric_names
-      summary: Searches among names of metrics
+      summary: Searches metric names
       parameters:
-      - {name: include_metadata, in: query, description: 'Whether type, help and unit come along', schema: {type: boolean, default: false}}
+      - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
       - &p_tenant {$ref: '#/components/parameters/tenant'}
       - &p_match {$ref: '#/components/parameters/match'}
       - &p_search {$ref: '#/components/parameters/search'}
@@ -228,7 +228,7 @@ paths:
     post:
       tags: [search]
       operationId: search_metric_names_form
-      summary: Searches among names of metrics
+      summary: Searches metric names
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/SearchForm'}
       responses: *search_replies
@@ -236,13 +236,13 @@ paths:
     get:
       tags: [search]
       operationId: search_label_names
-      summary: Searches among names of labels
+      summary: Searches label names
       parameters: [*p_tenant, *p_match, *p_search, *p_threshold, *p_algorithm, *p_case, *p_sort, *p_direction, *p_score, *p_start, *p_end, *p_limit, *p_batch]
       responses: *search_replies
     post:
       tags: [search]
       operationId: search_label_names_form
-      summary: Searches among names of labels
+      summary: Searches label names
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/SearchForm'}
       responses: *search_replies
@@ -250,7 +250,7 @@ paths:
     get:
       tags: [search]
       operationId: search_label_values
-      summary: Searches among the values of a label
+      summary: Searches the values of a label
       parameters:
       - {name: label, in: query, required: true, description: The label, schema: {type: string}}
       - *p_tenant
@@ -270,7 +270,7 @@ paths:
     post:
       tags: [search]
       operationId: search_label_values_form
-      summary: Searches among the values of a label
+      summary: Searches the values of a label
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/SearchForm'}
       responses: *search_replies
@@ -278,7 +278,7 @@ paths:
     get:
       tags: [search]
       operationId: cardinality_label_names
-      summary: Names of labels with the number of their values
+      summary: Label names with their value counts
       parameters: [*p_tenant, &p_selector {$ref: '#/components/parameters/selector'}, &p_count {$ref: '#/components/parameters/count_method'}, &p_top {$ref: '#/components/parameters/cardinality_limit'}]
       responses: &bare_replies
         '200':
@@ -288,7 +288,7 @@ paths:
     post:
       tags: [search]
       operationId: cardinality_label_names_form
-      summary: Names of labels with the number of their values
+      summary: Label names with their value counts
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/CardinalityForm'}
       responses: *bare_replies
@@ -296,7 +296,7 @@ paths:
     get:
       tags: [search]
       operationId: cardinality_label_values
-      summary: Values of labels with the number of their series
+      summary: Label values with their series counts
       parameters:
       - {name: 'label_names[]', in: query, required: true, description: A label, schema: {type: array, items: {type: string}}}
       - *p_tenant
@@ -307,7 +307,7 @@ paths:
     post:
       tags: [search]
       operationId: cardinality_label_values_form
-      summary: Values of labels with the number of their series
+      summary: Label values with their series counts
       parameters: *tenant
       requestBody: {$ref: '#/components/requestBodies/CardinalityForm'}
       responses: *bare_replies
@@ -319,10 +319,10 @@ paths:
       operationId: remote_read
       summary: Remote read
       parameters: *tenant
-      requestBody: {required: true, description: 'A `prometheus.ReadRequest`, snappy', content: {application/x-protobuf: {schema: &bytes {type: string, format: binary}}}}
+      requestBody: {required: true, description: A snappy-compressed `prometheus.ReadRequest`, content: {application/x-protobuf: {schema: &bytes {type: string, format: binary}}}}
       responses:
         '200':
-          description: The first of the accepted types that is known; without one, samples
+          description: The first supported type in `accepted_response_types`; samples if the list is empty
           content:
             application/x-protobuf: {schema: *bytes}
             application/x-streamed-protobuf: {schema: *bytes}
@@ -331,9 +331,9 @@ paths:
     get:
       tags: [transfer]
       operationId: federate
-      summary: Newest samples of the series that fulfil any of the selectors
+      summary: Newest samples of the series that match any of the selectors
       description: |
-        Text, or delimited messages `io.prometheus.client.MetricFamily` where `Accept` prefers them: only these carry
+        Text, or delimited `io.prometheus.client.MetricFamily` messages if `Accept` prefers them. Only protobuf carries
         native histograms with exponential buckets.
       parameters: [*p_tenant, *p_match]
       responses: &exposition
@@ -344,7 +344,7 @@ paths:
             application/vnd.google.protobuf: {schema: *bytes}
         default: *plain_error
   /prometheus/federate:
-    get: {tags: [transfer], operationId: prometheus_federate, summary: As `/federate`, parameters: [*p_tenant, *p_match], responses: *exposition}
+    get: {tags: [transfer], operationId: prometheus_federate, summary: Same as `/federate`, parameters: [*p_tenant, *p_match], responses: *exposition}
   /api/v1/write:
     post:
       tags: [write]
@@ -354,57 +354,57 @@ paths:
       requestBody: &written {$ref: '#/components/requestBodies/Write'}
       responses: &write_replies
         '204':
-          description: All of it is stored, durably
+          description: All samples are stored durably
           headers: &counts
             X-Prometheus-Remote-Write-Samples-Written: {schema: {type: integer}}
             X-Prometheus-Remote-Write-Histograms-Written: {schema: {type: integer}}
             X-Prometheus-Remote-Write-Exemplars-Written: {schema: {type: integer}}
-        '400': {description: 'What the text names was refused, for good; the rest is stored', headers: *counts, content: &said {text/plain: {schema: {type: string}}}}
+        '400': {description: The samples named in the body were rejected permanently; the rest are stored, headers: *counts, content: &said {text/plain: {schema: {type: string}}}}
         '429': {description: A limit was reached; try again later, content: *said}
-        '503': {description: Not now; try again later, content: *said}
+        '503': {description: Temporarily unavailable; try again later, content: *said}
         default: *plain_error
   /api/v1/push:
-    post: {tags: [write], operationId: push, summary: As `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
+    post: {tags: [write], operationId: push, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /api/v1/receive:
-    post: {tags: [write], operationId: receive, summary: As `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
+    post: {tags: [write], operationId: receive, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /api/prom/push:
-    post: {tags: [write], operationId: prom_push, summary: As `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
+    post: {tags: [write], operationId: prom_push, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /prometheus/api/v1/write:
-    post: {tags: [write], operationId: prometheus_write, summary: As `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
+    post: {tags: [write], operationId: prometheus_write, summary: Same as `/api/v1/write`, parameters: *tenant, requestBody: *written, responses: *write_replies}
   /api/v1/openapi.yaml:
     get:
       tags: [status]
       operationId: openapi
       summary: This document
       parameters:
-      - {name: openapi_version, in: query, description: Version of OpenAPI it is written in, schema: {enum: ['3.1', '3.2'], default: '3.1'}}
+      - {name: openapi_version, in: query, description: OpenAPI version of the returned document, schema: {enum: ['3.1', '3.2'], default: '3.1'}}
       responses:
         '200': {description: The document, content: {application/yaml: {schema: {type: string}}}}
         default: {$ref: '#/components/responses/Error'}
   /api/v1/features:
-    get: {tags: [status], operationId: features, summary: 'What is built in and switched on, by category', responses: *object_replies}
+    get: {tags: [status], operationId: features, summary: Supported and enabled features by category, responses: *object_replies}
   /api/v1/cluster:
-    get: {tags: [status], operationId: cluster, summary: 'Nodes, shards, where their replicas should be and who leads them', parameters: [{name: members, in: query, description: 'With `all`, `members` is known of every group whose leader answers, not only of those with a replica on this node', schema: {type: string, enum: [all]}}], responses: *object_replies}
+    get: {tags: [status], operationId: cluster, summary: 'Nodes, shards, replica placement and leaders', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
   /api/v1/status/buildinfo:
-    get: {tags: [status], operationId: status_buildinfo, summary: The build, responses: *object_replies}
+    get: {tags: [status], operationId: status_buildinfo, summary: Build information, responses: *object_replies}
   /api/v1/status/config:
     get: {tags: [status], operationId: status_config, summary: 'The configuration in effect, without secrets, as YAML', responses: *object_replies}
   /api/v1/status/flags:
     get: {tags: [status], operationId: status_flags, summary: The configuration in effect as flags, responses: *object_replies}
   /api/v1/status/runtimeinfo:
-    get: {tags: [status], operationId: status_runtimeinfo, summary: The process, responses: *object_replies}
+    get: {tags: [status], operationId: status_runtimeinfo, summary: Runtime information, responses: *object_replies}
   /api/v1/status/ha_tracker:
-    get: {tags: [status], operationId: status_ha_tracker, summary: 'Which of several senders of the same series count, by cluster', responses: *object_replies}
+    get: {tags: [status], operationId: status_ha_tracker, summary: The elected replica of each HA cluster, responses: *object_replies}
   /api/v1/status/walreplay:
-    get: {tags: [status], operationId: status_walreplay, summary: How far the log is replayed, responses: *object_replies}
+    get: {tags: [status], operationId: status_walreplay, summary: Log replay progress, responses: *object_replies}
   /api/v1/status/tsdb:
     get:
       tags: [status]
       operationId: status_tsdb
-      summary: Numbers of series, and where most of them are
+      summary: Cardinality statistics
       parameters:
       - *p_tenant
-      - {name: limit, in: query, description: Entries of each list, schema: {type: integer, minimum: 1, maximum: 10000, default: 10}}
+      - {name: limit, in: query, description: Maximum entries per list, schema: {type: integer, minimum: 1, maximum: 10000, default: 10}}
       responses: *object_replies
   /api/v1/status/tsdb/blocks:
     get: {tags: [status], operationId: status_tsdb_blocks, summary: Blocks of the tenant, parameters: *tenant, responses: *object_replies}
@@ -412,18 +412,18 @@ paths:
     get:
       tags: [status]
       operationId: status_self_metrics
-      summary: 'The node''s own metrics, as `io.prometheus.client.MetricFamily` is written in JSON; what they say about other tenants only for that of `self_monitoring.tenant`'
-      parameters: [*p_tenant, {name: metric_name_pattern, in: query, description: A regular expression the whole name matches, schema: {type: string}}]
+      summary: The node's own metrics as `io.prometheus.client.MetricFamily` in JSON; only `self_monitoring.tenant` sees metrics about other tenants
+      parameters: [*p_tenant, {name: metric_name_pattern, in: query, description: A regular expression that must match the whole name, schema: {type: string}}]
       responses:
         '200':
-          description: Families
+          description: Metric families
           content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {type: array, items: {$ref: '#/components/schemas/MetricFamily'}}}}]}}}
         default: {$ref: '#/components/responses/Error'}
   /api/v1/status/active_queries:
     get:
       tags: [status]
       operationId: active_queries
-      summary: Queries of the tenant that are not over
+      summary: Active queries of the tenant
       parameters: *tenant
       responses: &list_replies
         '200':
@@ -434,7 +434,7 @@ paths:
     delete:
       tags: [status]
       operationId: cancel_query
-      summary: Ends a query of the tenant
+      summary: Cancels a query of the tenant
       parameters: [{$ref: '#/components/parameters/id'}, *p_tenant]
       responses: &done
         '204': {description: Done}
@@ -443,60 +443,60 @@ paths:
     get:
       tags: [rules]
       operationId: rules
-      summary: Groups of rules with their state
+      summary: Rule groups with their state
       parameters:
-      - {name: type, in: query, description: Sort of rule, schema: {enum: [alert, record]}}
-      - {name: 'rule_name[]', in: query, description: Only rules of these names, schema: {type: array, items: {type: string}}}
-      - {name: 'rule_group[]', in: query, description: Only these groups, schema: {type: array, items: {type: string}}}
-      - {name: 'file[]', in: query, description: Only of these files or namespaces, schema: {type: array, items: {type: string}}}
-      - {name: exclude_alerts, in: query, description: Without the alerts of each rule, schema: {type: boolean}}
-      - {name: group_limit, in: query, description: Most groups, schema: {type: integer, minimum: 1}}
-      - {name: group_next_token, in: query, description: '`groupNextToken` of the answer before', schema: {type: string}}
+      - {name: type, in: query, description: Filter by rule type, schema: {enum: [alert, record]}}
+      - {name: 'rule_name[]', in: query, description: Filter by rule name, schema: {type: array, items: {type: string}}}
+      - {name: 'rule_group[]', in: query, description: Filter by group name, schema: {type: array, items: {type: string}}}
+      - {name: 'file[]', in: query, description: Filter by file or namespace, schema: {type: array, items: {type: string}}}
+      - {name: exclude_alerts, in: query, description: Omit the alerts of each rule, schema: {type: boolean}}
+      - {name: group_limit, in: query, description: Maximum groups per page, schema: {type: integer, minimum: 1}}
+      - {name: group_next_token, in: query, description: The `groupNextToken` of the previous response, schema: {type: string}}
       responses: *object_replies
   /api/v1/alerts:
     get: {tags: [rules], operationId: alerts, summary: Alerts that are pending or firing, responses: *object_replies}
   /api/v1/alertmanagers:
-    get: {tags: [rules], operationId: alertmanagers, summary: Whom alerts are sent to, responses: *object_replies}
+    get: {tags: [rules], operationId: alertmanagers, summary: Active and dropped Alertmanagers, responses: *object_replies}
   /api/v1/alerting/log:
     get:
       tags: [rules]
       operationId: alert_log
-      summary: 'How alerts changed and which Alertmanager was told, newest first; a group of rules keeps 256 such events'
+      summary: 'Alert state changes and notifications, newest first; each rule group keeps 256 events'
       parameters:
-        - {name: alert, in: query, description: Only of the rules of this name, schema: {type: string}}
-        - {name: limit, in: query, description: At most so many events, schema: {type: integer, default: 100}}
+        - {name: alert, in: query, description: Filter by alert name, schema: {type: string}}
+        - {name: limit, in: query, description: Maximum number of events, schema: {type: integer, default: 100}}
       responses: *object_replies
   /api/v1/backfills:
-    get: {tags: [rules], operationId: list_backfills, summary: Jobs of this node that record the past of rules, responses: *object_replies}
+    get: {tags: [rules], operationId: list_backfills, summary: Rule backfill jobs on this node, responses: *object_replies}
     post:
       tags: [rules]
       operationId: begin_backfill
-      summary: Evaluates recording rules that are in force for the time before they were; the answer is the job
+      summary: 'Starts a job that evaluates current recording rules over the time before they existed, and returns it'
       parameters:
-        - {name: start, in: query, required: true, description: When to begin, schema: {type: string}}
-        - {name: end, in: query, description: When to end; without it now, schema: {type: string}}
-        - {name: namespace, in: query, description: 'Only rules of this file, or namespace', schema: {type: string}}
-        - {name: group, in: query, description: Only rules of groups of this name, schema: {type: string}}
+        - {name: start, in: query, required: true, description: Start time, schema: {type: string}}
+        - {name: end, in: query, description: End time; defaults to now, schema: {type: string}}
+        - {name: namespace, in: query, description: Filter by file or namespace, schema: {type: string}}
+        - {name: group, in: query, description: Filter by group name, schema: {type: string}}
       responses: *object_replies
   /api/v1/backfills/{id}:
-    delete: {tags: [rules], operationId: stop_backfill, summary: Stops a job, parameters: [{name: id, in: path, required: true, description: Its number, schema: {type: string}}], responses: {'204': {description: It is stopped}, '404': {description: There is none that is not over}}}
+    delete: {tags: [rules], operationId: stop_backfill, summary: Stops a job, parameters: [{name: id, in: path, required: true, description: Job id, schema: {type: string}}], responses: {'204': {description: The job was stopped}, '404': {description: No unfinished job has this id}}}
   /config:
-    get: {tags: [status], operationId: config_file, summary: 'The configuration in effect, without secrets, as a file, with where each value was set', responses: {'200': {description: YAML, content: {text/plain: {schema: {type: string}}}}}}
+    get: {tags: [status], operationId: config_file, summary: 'The configuration in effect as a file, with the source of each value and without secrets', responses: {'200': {description: YAML, content: {text/plain: {schema: {type: string}}}}}}
   /-/reload:
-    post: {tags: [rules], operationId: reload, summary: 'Reads the configuration of this node again, and its rule files, which then hold for the whole cluster', responses: &accepted {'200': {description: It did}, '202': {description: It is in force}, '400': {description: What is wrong with it}, '404': {description: There is none}, '503': {description: 'Not now, ask again'}}}
-    put: {tags: [rules], operationId: reload_by_put, summary: As `POST`, responses: *accepted}
+    post: {tags: [rules], operationId: reload, summary: Reloads the configuration and rule files of this node; the rules then apply to the whole cluster, responses: &accepted {'200': {description: Success}, '202': {description: The change is in effect}, '400': {description: Invalid request}, '404': {description: No such namespace or group}, '503': {description: Temporarily unavailable; try again later}}}
+    put: {tags: [rules], operationId: reload_by_put, summary: Same as `POST`, responses: *accepted}
   /prometheus/config/v1/rules:
     get: {tags: [rules], operationId: list_rule_groups, summary: All groups of the tenant as YAML, responses: *accepted}
   /prometheus/config/v1/rules/{namespace}:
-    get: {tags: [rules], operationId: list_namespace, summary: The groups of a namespace as YAML, parameters: [&p_namespace {name: namespace, in: path, required: true, description: Its namespace, schema: {type: string}}], responses: *accepted}
-    post: {tags: [rules], operationId: set_rule_group, summary: 'Sets the group that the body has, as YAML', parameters: [*p_namespace], responses: *accepted}
+    get: {tags: [rules], operationId: list_namespace, summary: The groups of a namespace as YAML, parameters: [&p_namespace {name: namespace, in: path, required: true, description: Rule namespace, schema: {type: string}}], responses: *accepted}
+    post: {tags: [rules], operationId: set_rule_group, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_namespace], responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace, summary: Removes the groups of a namespace, parameters: [*p_namespace], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}/{group}:
-    get: {tags: [rules], operationId: get_rule_group, summary: A group as YAML, parameters: [*p_namespace, &p_group {name: group, in: path, required: true, description: Its name, schema: {type: string}}], responses: *accepted}
+    get: {tags: [rules], operationId: get_rule_group, summary: A group as YAML, parameters: [*p_namespace, &p_group {name: group, in: path, required: true, description: Group name, schema: {type: string}}], responses: *accepted}
     delete: {tags: [rules], operationId: delete_rule_group, summary: Removes a group, parameters: [*p_namespace, *p_group], responses: *accepted}
   /api/v1/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace_cortex, summary: The groups of a namespace as YAML, parameters: [*p_namespace], responses: *accepted}
-    post: {tags: [rules], operationId: set_rule_group_cortex, summary: 'Sets the group that the body has, as YAML', parameters: [*p_namespace], responses: *accepted}
+    post: {tags: [rules], operationId: set_rule_group_cortex, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_namespace], responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace_cortex, summary: Removes the groups of a namespace, parameters: [*p_namespace], responses: *accepted}
   /api/v1/rules/{namespace}/{group}:
     get: {tags: [rules], operationId: get_rule_group_cortex, summary: A group as YAML, parameters: [*p_namespace, *p_group], responses: *accepted}
@@ -505,7 +505,7 @@ paths:
     get: {tags: [rules], operationId: list_rule_groups_here, summary: All groups of the tenant as YAML, responses: *accepted}
   /config/v1/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace_here, summary: The groups of a namespace as YAML, parameters: [*p_namespace], responses: *accepted}
-    post: {tags: [rules], operationId: set_rule_group_here, summary: 'Sets the group that the body has, as YAML', parameters: [*p_namespace], responses: *accepted}
+    post: {tags: [rules], operationId: set_rule_group_here, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_namespace], responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace_here, summary: Removes the groups of a namespace, parameters: [*p_namespace], responses: *accepted}
   /config/v1/rules/{namespace}/{group}:
     get: {tags: [rules], operationId: get_rule_group_here, summary: A group as YAML, parameters: [*p_namespace, *p_group], responses: *accepted}
@@ -514,53 +514,53 @@ paths:
     get: {tags: [rules], operationId: list_rule_groups_old_cortex, summary: All groups of the tenant as YAML, responses: *accepted}
   /api/prom/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace_old_cortex, summary: The groups of a namespace as YAML, parameters: [*p_namespace], responses: *accepted}
-    post: {tags: [rules], operationId: set_rule_group_old_cortex, summary: 'Sets the group that the body has, as YAML', parameters: [*p_namespace], responses: *accepted}
+    post: {tags: [rules], operationId: set_rule_group_old_cortex, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_namespace], responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace_old_cortex, summary: Removes the groups of a namespace, parameters: [*p_namespace], responses: *accepted}
   /api/prom/rules/{namespace}/{group}:
     get: {tags: [rules], operationId: get_rule_group_old_cortex, summary: A group as YAML, parameters: [*p_namespace, *p_group], responses: *accepted}
     delete: {tags: [rules], operationId: delete_rule_group_old_cortex, summary: Removes a group, parameters: [*p_namespace, *p_group], responses: *accepted}
   /api/v1/targets:
-    get: {tags: [prometheus], operationId: targets, summary: No targets, responses: *object_replies}
+    get: {tags: [prometheus], operationId: targets, summary: Always empty; Metrolith scrapes no targets, responses: *object_replies}
   /api/v1/targets/metadata:
-    get: {tags: [prometheus], operationId: targets_metadata, summary: No targets, responses: *list_replies}
+    get: {tags: [prometheus], operationId: targets_metadata, summary: Always empty; Metrolith scrapes no targets, responses: *list_replies}
   /api/v1/scrape_pools:
-    get: {tags: [prometheus], operationId: scrape_pools, summary: No targets, responses: *object_replies}
+    get: {tags: [prometheus], operationId: scrape_pools, summary: Always empty; Metrolith scrapes no targets, responses: *object_replies}
   /api/v1/notifications:
-    get: {tags: [prometheus], operationId: notifications, summary: No notifications, responses: *list_replies}
+    get: {tags: [prometheus], operationId: notifications, summary: Always empty, responses: *list_replies}
   /api/v1/admin/flush:
-    post: {tags: [operators], operationId: flush, summary: Writes the samples of the shards that this node leads to the bucket, and waits, responses: *done}
+    post: {tags: [operators], operationId: flush, summary: Flushes the shards led by this node to the bucket and waits for completion, responses: *done}
   /api/v1/admin/compact:
-    post: {tags: [operators], operationId: compact, summary: 'Merges the blocks of every day now, ended or not, and waits; says how many', responses: *object_replies}
+    post: {tags: [operators], operationId: compact, summary: 'Compacts the blocks of every day now, finished or not; waits and returns the counts', responses: *object_replies}
   /api/v1/admin/cluster/drain:
-    post: {tags: [operators], operationId: cluster_drain, summary: Moves all replicas away from a node, parameters: [{name: node, in: query, required: true, description: A name or an id, schema: {type: string}}, {name: fewer_copies, in: query, description: 'Even if shards have fewer copies afterwards than now and than `replication`; refused without it', schema: {type: boolean}}], responses: *done}
+    post: {tags: [operators], operationId: cluster_drain, summary: Moves all replicas away from a node, parameters: [{name: node, in: query, required: true, description: Node name or id, schema: {type: string}}, {name: fewer_copies, in: query, description: Allow the change even if it lowers the number of copies of a shard below `replication`, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/activate:
-    post: {tags: [operators], operationId: cluster_activate, summary: Lets a node take replicas again, parameters: [{name: node, in: query, required: true, description: A name or an id, schema: {type: string}}], responses: *done}
+    post: {tags: [operators], operationId: cluster_activate, summary: Lets a draining node accept replicas again, parameters: [{name: node, in: query, required: true, description: Node name or id, schema: {type: string}}], responses: *done}
   /api/v1/admin/cluster/remove:
-    post: {tags: [operators], operationId: cluster_remove, summary: Takes nodes out that hold no replicas any more, parameters: [{name: node, in: query, required: true, description: 'Names or ids, one each', schema: {type: array, items: {type: string}}}, {name: force, in: query, description: Even if they should still hold replicas, schema: {type: boolean}}, {name: lose_data, in: query, description: 'With `force`: even if groups that do not answer may have their last copy there', schema: {type: boolean}}, {name: fewer_copies, in: query, description: 'Even if shards have fewer copies afterwards than now and than `replication`; refused without it', schema: {type: boolean}}], responses: *done}
+    post: {tags: [operators], operationId: cluster_remove, summary: Removes nodes that no longer hold replicas, parameters: [{name: node, in: query, required: true, description: Node name or id; repeat for several nodes, schema: {type: array, items: {type: string}}}, {name: force, in: query, description: Remove the nodes even if replicas are still placed on them, schema: {type: boolean}}, {name: lose_data, in: query, description: 'With `force`, remove the nodes even if they may hold the last copy of unreachable groups', schema: {type: boolean}}, {name: fewer_copies, in: query, description: Allow the change even if it lowers the number of copies of a shard below `replication`, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/reshard:
-    post: {tags: [operators], operationId: cluster_reshard, summary: Begins an epoch with another number of shards, parameters: [{name: shards, in: query, required: true, description: How many, schema: {type: integer, minimum: 1, maximum: 4096}}], responses: *done}
+    post: {tags: [operators], operationId: cluster_reshard, summary: Starts an epoch with a new number of shards, parameters: [{name: shards, in: query, required: true, description: Number of shards, schema: {type: integer, minimum: 1, maximum: 4096}}], responses: *done}
   /api/v1/admin/cluster/flush:
-    post: {tags: [operators], operationId: cluster_flush, summary: Writes the samples of all nodes to the bucket and waits until they are there, responses: *done}
+    post: {tags: [operators], operationId: cluster_flush, summary: Flushes all nodes to the bucket and waits for completion, responses: *done}
   /api/v1/admin/active_queries:
-    get: {tags: [operators], operationId: all_active_queries, summary: Queries of all tenants that are not over, responses: *list_replies}
+    get: {tags: [operators], operationId: all_active_queries, summary: Active queries of all tenants, responses: *list_replies}
   /api/v1/admin/active_queries/{id}:
-    delete: {tags: [operators], operationId: cancel_any_query, summary: Ends any query, parameters: [{$ref: '#/components/parameters/id'}], responses: *done}
+    delete: {tags: [operators], operationId: cancel_any_query, summary: Cancels a query of any tenant, parameters: [{$ref: '#/components/parameters/id'}], responses: *done}
   /-/ready:
     get:
       tags: [operators]
       operationId: ready
-      summary: Whether a write and a query would be served now
+      summary: Whether the node can serve writes and queries
       responses: &readiness
-        '200': {description: They would, content: *said}
-        '503': {description: 'They would not, yet or any more (`X-Prometheus-Stopping`)', headers: {X-Prometheus-Stopping: {schema: {type: boolean}}}, content: *said}
+        '200': {description: Ready, content: *said}
+        '503': {description: Not ready; `X-Prometheus-Stopping` is true during shutdown, headers: {X-Prometheus-Stopping: {schema: {type: boolean}}}, content: *said}
   /ready:
-    get: {tags: [operators], operationId: mimir_ready, summary: As `/-/ready`, responses: *readiness}
+    get: {tags: [operators], operationId: mimir_ready, summary: Same as `/-/ready`, responses: *readiness}
   /graph:
-    get: {tags: [query], operationId: graph, summary: 'The result of a query now as a page, to which alerts link', parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}}}
+    get: {tags: [query], operationId: graph, summary: The current result of a query as an HTML page; alerts link to it, parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}}}
   /prometheus/graph:
-    get: {tags: [query], operationId: prometheus_graph, summary: As `/graph`, responses: *page}
+    get: {tags: [query], operationId: prometheus_graph, summary: Same as `/graph`, responses: *page}
   /-/healthy:
-    get: {tags: [operators], operationId: healthy, summary: Whether the process answers, responses: {'200': {description: It does, content: *said}}}
+    get: {tags: [operators], operationId: healthy, summary: Liveness check, responses: {'200': {description: The process is alive, content: *said}}}
   /metrics:
     get:
       tags: [operators]
@@ -568,62 +568,62 @@ paths:
       summary: The node's own metrics
       responses:
         '200':
-          description: Metrics in the form `Accept` prefers
+          description: Metrics in the format selected by `Accept`
           content:
             text/plain: {schema: {type: string}}
             application/openmetrics-text: {schema: {type: string}}
         default: {$ref: '#/components/responses/Error'}
   /:
-    get: {tags: [operators], operationId: index, summary: 'A page that says where things are', responses: {'200': {description: The page, content: {text/html: {schema: {type: string}}}}}}
+    get: {tags: [operators], operationId: index, summary: Index page with links to the main endpoints, responses: {'200': {description: The page, content: {text/html: {schema: {type: string}}}}}}
 components:
   parameters:
     tenant: {name: X-Scope-OrgID, in: header, description: The tenant, schema: {type: string, default: anonymous}}
-    query: {name: query, in: query, required: true, description: An expression of PromQL, schema: {type: string}}
-    match: {name: 'match[]', in: query, description: 'A selector, with at least one matcher that does not match the empty text', schema: {type: array, items: {type: string}}}
-    start: {name: start, in: query, description: First moment, schema: {$ref: '#/components/schemas/Time'}}
-    end: {name: end, in: query, description: Last moment, schema: {$ref: '#/components/schemas/Time'}}
-    limit: {name: limit, in: query, description: 'Most results; a warning says that there are more. 0: any number', schema: {type: integer, minimum: 0, default: 0}}
-    timeout: {name: timeout, in: query, description: How long the query may take; the configured time at most, schema: {$ref: '#/components/schemas/Duration'}}
-    lookback_delta: {name: lookback_delta, in: query, description: How long a sample counts as current, schema: {$ref: '#/components/schemas/Duration'}}
-    stats: {name: stats, in: query, description: 'Whether the answer says what it cost; `all`: for each step too', schema: {type: string, examples: ['true', all]}}
-    partial_response: {name: partial_response, in: query, description: 'Whether what cannot be read now is left out, with a warning, in place of an error', schema: {type: boolean, default: false}}
+    query: {name: query, in: query, required: true, description: A PromQL expression, schema: {type: string}}
+    match: {name: 'match[]', in: query, description: A selector with at least one matcher that does not match the empty string, schema: {type: array, items: {type: string}}}
+    start: {name: start, in: query, description: Start time (inclusive), schema: {$ref: '#/components/schemas/Time'}}
+    end: {name: end, in: query, description: End time (inclusive), schema: {$ref: '#/components/schemas/Time'}}
+    limit: {name: limit, in: query, description: Maximum number of results; truncation adds a warning. 0 means unlimited, schema: {type: integer, minimum: 0, default: 0}}
+    timeout: {name: timeout, in: query, description: Query timeout; capped by the configured timeout, schema: {$ref: '#/components/schemas/Duration'}}
+    lookback_delta: {name: lookback_delta, in: query, description: How far back instant selectors look for a sample, schema: {$ref: '#/components/schemas/Duration'}}
+    stats: {name: stats, in: query, description: Include query statistics; `all` adds per-step statistics, schema: {type: string, examples: ['true', all]}}
+    partial_response: {name: partial_response, in: query, description: Skip unavailable data with a warning instead of failing, schema: {type: boolean, default: false}}
     id: {name: id, in: path, required: true, description: Id of a query, schema: {type: string}}
-    search: {name: 'search[]', in: query, description: A term, schema: {type: array, maxItems: 32, items: {type: string}}}
-    fuzz_threshold: {name: fuzz_threshold, in: query, description: How alike a result must be, schema: {type: integer, minimum: 0, maximum: 100}}
-    fuzz_alg: {name: fuzz_alg, in: query, description: How alikeness is measured, schema: {enum: [subsequence, jarowinkler], default: subsequence}}
-    case_sensitive: {name: case_sensitive, in: query, description: Whether capitals matter, schema: {type: boolean, default: true}}
-    sort_by: {name: sort_by, in: query, description: 'Order; `score` needs a term', schema: {enum: [alpha, score]}}
-    sort_dir: {name: sort_dir, in: query, description: 'Direction of `alpha`', schema: {enum: [asc, dsc]}}
-    include_score: {name: include_score, in: query, description: Whether results say how alike they are, schema: {type: boolean, default: false}}
-    search_start: {name: start, in: query, description: 'First moment; an hour ago, if not given', schema: {$ref: '#/components/schemas/Time'}}
-    search_end: {name: end, in: query, description: 'Last moment; now, if not given', schema: {$ref: '#/components/schemas/Time'}}
-    search_limit: {name: limit, in: query, description: 'Most results; 0: the default', schema: {type: integer, minimum: 0, maximum: 10000, default: 100}}
-    batch_size: {name: batch_size, in: query, description: 'Results of a line; 0: the default', schema: {type: integer, minimum: 0, default: 100}}
-    selector: {name: selector, in: query, description: Of the series that fulfil this selector, schema: {type: string}}
-    count_method: {name: count_method, in: query, description: 'Both count alike here', schema: {enum: [inmemory, active], default: inmemory}}
-    cardinality_limit: {name: limit, in: query, description: Entries of a list, schema: {type: integer, minimum: 0, maximum: 500, default: 20}}
+    search: {name: 'search[]', in: query, description: A search term, schema: {type: array, maxItems: 32, items: {type: string}}}
+    fuzz_threshold: {name: fuzz_threshold, in: query, description: Minimum similarity of a fuzzy match, schema: {type: integer, minimum: 0, maximum: 100}}
+    fuzz_alg: {name: fuzz_alg, in: query, description: Fuzzy matching algorithm, schema: {enum: [subsequence, jarowinkler], default: subsequence}}
+    case_sensitive: {name: case_sensitive, in: query, description: Whether matching is case-sensitive, schema: {type: boolean, default: true}}
+    sort_by: {name: sort_by, in: query, description: Sort order; `score` requires a search term, schema: {enum: [alpha, score]}}
+    sort_dir: {name: sort_dir, in: query, description: Sort direction for `alpha`, schema: {enum: [asc, dsc]}}
+    include_score: {name: include_score, in: query, description: Include the score of each result, schema: {type: boolean, default: false}}
+    search_start: {name: start, in: query, description: Start time; defaults to one hour ago, schema: {$ref: '#/components/schemas/Time'}}
+    search_end: {name: end, in: query, description: End time; defaults to now, schema: {$ref: '#/components/schemas/Time'}}
+    search_limit: {name: limit, in: query, description: Maximum number of results; 0 selects the default, schema: {type: integer, minimum: 0, maximum: 10000, default: 100}}
+    batch_size: {name: batch_size, in: query, description: Results per line; 0 selects the default, schema: {type: integer, minimum: 0, default: 100}}
+    selector: {name: selector, in: query, description: Count only series that match this selector, schema: {type: string}}
+    count_method: {name: count_method, in: query, description: Accepted for compatibility; both methods give the same counts, schema: {enum: [inmemory, active], default: inmemory}}
+    cardinality_limit: {name: limit, in: query, description: Maximum entries per list, schema: {type: integer, minimum: 0, maximum: 500, default: 20}}
   requestBodies:
-    QueryForm: {required: true, description: The parameters of the GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {query: {type: string}}, required: [query], additionalProperties: {type: string}}}}}
-    SelectorsForm: {required: true, description: The parameters of the GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'match[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
-    SearchForm: {required: true, description: The parameters of the GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'search[]': {type: array, items: {type: string}}, 'match[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
-    CardinalityForm: {required: true, description: The parameters of the GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'label_names[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
+    QueryForm: {required: true, description: The same parameters as for GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {query: {type: string}}, required: [query], additionalProperties: {type: string}}}}}
+    SelectorsForm: {required: true, description: The same parameters as for GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'match[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
+    SearchForm: {required: true, description: The same parameters as for GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'search[]': {type: array, items: {type: string}}, 'match[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
+    CardinalityForm: {required: true, description: The same parameters as for GET, content: {application/x-www-form-urlencoded: {schema: {type: object, properties: {'label_names[]': {type: array, items: {type: string}}}, additionalProperties: {type: string}}}}}
     Write:
       required: true
-      description: '`prometheus.WriteRequest`, or `io.prometheus.write.v2.Request` where `proto=` of the content type says so; snappy'
+      description: 'A snappy-compressed `prometheus.WriteRequest`, or `io.prometheus.write.v2.Request` if selected by `proto=` in the content type'
       content: {application/x-protobuf: {schema: {type: string, format: binary}}}
   responses:
     Query:
       description: The result
       content: {application/json: {schema: {allOf: [{$ref: '#/components/schemas/Success'}, {properties: {data: {$ref: '#/components/schemas/QueryData'}}}]}}}
     Search:
-      description: Lines of JSON, each with some results; the last one is a trailer, or an error
+      description: NDJSON with one batch of results per line; the last line is a trailer or an error
       content: {application/x-ndjson: {schema: {type: string}}}
     Error:
       description: |
-        Refused (`bad_data` 400, `not_found` 404), not to be evaluated (`execution` 422), ended (`canceled` 499), our
-        fault (`internal` 500), switched off (`unavailable` 500), not now (`timeout` and `unavailable` 503)
+        Rejected (`bad_data` 400, `not_found` 404), evaluation failed (`execution` 422), cancelled (`canceled` 499), server
+        error (`internal` 500), disabled (`unavailable` 500), temporary failure (`timeout` and `unavailable` 503)
       content: {application/json: {schema: {$ref: '#/components/schemas/Error'}}}
-    PlainError: {description: What went wrong, content: {text/plain: {schema: {type: string}}}}
+    PlainError: {description: Error message, content: {text/plain: {schema: {type: string}}}}
   schemas:
     Time: {description: Unix seconds or RFC 3339, type: string, examples: ['1709251110.5', '2024-02-29T23:58:30Z']}
     Duration: {description: Seconds or a Prometheus duration, type: string, examples: ['15', 1h30m]}
@@ -649,7 +649,7 @@ components:
       properties:
         resultType: {enum: [vector, matrix, scalar, string]}
         result:
-          description: A point where the type is scalar or string, else series
+          description: 'A point for scalar and string results, otherwise a list of series'
           type: array
         stats: {type: object}
       oneOf:
@@ -657,7 +657,7 @@ components:
       - {properties: {resultType: {const: matrix}, result: {items: {$ref: '#/components/schemas/MatrixSeries'}}}}
       - {properties: {resultType: {enum: [scalar, string]}, result: {$ref: '#/components/schemas/Point'}}}
     Point:
-      description: Unix seconds, and the value as a text
+      description: Unix seconds and the value as a string
       type: array
       prefixItems: [{type: number}, {type: string}]
       minItems: 2
@@ -677,7 +677,7 @@ components:
         buckets:
           type: array
           items:
-            description: 'Which bounds belong to it (0: the upper, 1: the lower, 2: none, 3: both), lower bound, upper bound, count'
+            description: 'Inclusive bounds (0: upper, 1: lower, 2: neither, 3: both), lower bound, upper bound, count'
             type: array
             prefixItems: [{enum: [0, 1, 2, 3]}, {type: string}, {type: string}, {type: string}]
     VectorSeries:

@@ -1,9 +1,9 @@
-//! Parameters of a request: the URL's and, for a POST form, the body's too.
+//! Request parameters from the URL and, for a POST form, the body.
 //!
-//! *Invariants:* a value is checked where it is read, and the error names the parameter.
+//! *Invariants:* a value is validated when it is read, and the error names the parameter.
 //!
-//! *Not here:* the encodings (`api::http::form`), times (`api::http::times`), what the values mean (`api::http::query` and
-//! its neighbours).
+//! *Not here:* encodings (`api::http::form`), times (`api::http::times`), the meaning of values (`api::http::query` and
+//! the other handlers).
 
 use std::num::IntErrorKind;
 
@@ -20,11 +20,11 @@ use crate::model::labels::Quoted;
 use crate::promql;
 use crate::promql::parser::PATTERN_BYTES;
 
-/// Decoded parameters in order: those of a form, those of the URL, those of a form in parts.
+/// Decoded parameters in order: URL-encoded body, query string, multipart body.
 #[derive(Debug, Clone, Default)]
 pub struct Params {
     form: Form,
-    /// Number of those that are not from parts.
+    /// Number of parameters that are not from a multipart body.
     plain: usize,
 }
 
@@ -64,7 +64,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 }
 
 impl Params {
-    /// Refuses a request of which something could not be read: most routes pass over it, as in Prometheus.
+    /// Fails if any parameter was malformed. Most routes skip this check, as in Prometheus.
     pub fn well_formed(&self) -> Result<(), ApiError> {
         match &self.form.problem {
             Some(problem) => Err(ApiError::new(ErrorType::BadData, format!("error parsing form values: {problem}"))),
@@ -72,7 +72,7 @@ impl Params {
         }
     }
 
-    /// Whether `name` is given, other than in parts.
+    /// Whether `name` is present outside a multipart body.
     pub fn has_plain(&self, name: &str) -> bool {
         self.form.pairs[..self.plain].iter().any(|(n, _)| n == name)
     }
@@ -87,13 +87,13 @@ impl Params {
         self.form.pairs.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
-    /// A point in time, milliseconds: unix seconds (fractions allowed) or RFC 3339.
+    /// Parses Unix seconds (fractions allowed) or RFC 3339 into milliseconds.
     pub fn time(&self, name: &str) -> Result<Option<i64>, ApiError> {
         let wrong = |e| ApiError::parameter(name, format!("invalid time value for '{name}': {e}"));
         self.get(name).map(|v| parse_time(v).map_err(wrong)).transpose()
     }
 
-    /// A point in time that must be given.
+    /// Parses a required time into milliseconds.
     pub fn required_time(&self, name: &str) -> Result<i64, ApiError> {
         parse_time(self.get(name).unwrap_or_default()).map_err(|e| ApiError::parameter(name, e))
     }
@@ -103,7 +103,7 @@ impl Params {
         self.get(name).map(|v| parse_duration(v).map_err(|e| ApiError::parameter(name, e))).transpose()
     }
 
-    /// A number of results, 0 meaning no limit.
+    /// Parses `limit`; 0 means unlimited.
     pub fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(0) };
         match text.parse::<i64>() {
@@ -112,7 +112,7 @@ impl Params {
         }
     }
 
-    /// The selectors of `match[]`, each of them a list of matchers; the error says what is wrong with one.
+    /// Parses each `match[]` selector into a list of matchers.
     pub fn selectors(&self) -> Result<Vec<Vec<Matcher>>, String> {
         let mut pattern_bytes = 0;
         self.all("match[]")
@@ -131,7 +131,7 @@ impl Params {
     }
 }
 
-/// Prometheus' words for a text that is no whole number, its language's name for the conversion included.
+/// Formats Go's error for an invalid integer, as Prometheus returns it. `conversion` names the `strconv` function.
 pub fn not_a_number(conversion: &str, text: &str, problem: &IntErrorKind) -> String {
     let problem = match problem {
         IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn patterns_are_bounded() {
-        // Each of them takes a good part of what one pattern may take.
+        // Each pattern uses a large share of the per-pattern limit.
         let patterns = |n: usize| {
             let one = |i: usize| ("match[]".to_owned(), format!("{{a=~\"[\\\\p{{L}}{i}]{{50}}\"}}"));
             let form = Form { pairs: (0..n).map(one).collect(), ..Form::default() };

@@ -1,7 +1,7 @@
-//! Paths and methods as Prometheus' web server takes them.
+//! Path normalisation and method handling, compatible with Prometheus' web server.
 //!
-//! *Invariants:* a path that is not in its shortest form is redirected to that, with its query. A redirect never leads to
-//! another host: its path begins with exactly one `/`.
+//! *Invariants:* a non-canonical path is redirected to its canonical form, keeping the query string. A redirect never
+//! leads to another host: its path begins with exactly one `/`.
 //!
 //! *Not here:* which routes exist (`api::http::router`).
 
@@ -15,23 +15,23 @@ use tower::ServiceExt;
 
 use super::form::hex_pair;
 
-/// Not allowed in a path, though clients send it.
+/// Characters that are invalid in a path, although clients send them.
 const UNSAFE: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
-/// Looks at a request whose path fits a route of the API, before the route does.
+/// Middleware for matched API routes: redirects non-canonical paths and rejects HEAD.
 pub async fn check(request: Request, next: Next) -> Response {
     if let Some(answer) = elsewhere(request.method(), request.uri()) {
         return answer;
     }
     match *request.method() {
-        // Routes for GET would answer it; Prometheus has none for it.
+        // axum would serve HEAD from the GET route; Prometheus does not.
         Method::HEAD => method_not_allowed().await,
         _ => next.run(request).await,
     }
 }
 
-/// The same routes, found too by paths that are written in another way.
+/// Adds a fallback that resolves non-canonical and percent-encoded paths.
 pub fn found_by_any_spelling(routes: Router, bases: &'static [&'static str]) -> Router {
     let known = routes.clone().fallback(not_found);
     routes.fallback(move |request: Request| async move {
@@ -53,20 +53,20 @@ pub fn found_by_any_spelling(routes: Router, bases: &'static [&'static str]) -> 
     })
 }
 
-/// What Prometheus says where there is no route.
+/// Prometheus' response to an unknown path.
 pub async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
 }
 
-/// What Prometheus says where a route has no such method.
+/// Prometheus' response to an unsupported method.
 pub async fn method_not_allowed() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n").into_response()
 }
 
-/// The answer to a path that cannot be read, or is not in its shortest form.
+/// Returns 400 for a malformed path, or a redirect for a non-canonical one.
 fn elsewhere(method: &Method, uri: &Uri) -> Option<Response> {
     let path = uri.path();
-    // Nearly every path is as it should be.
+    // Nearly every path is already canonical.
     let suspicious = path.contains("//") || path.contains("/.") || path.contains('%');
     if !suspicious || method == Method::OPTIONS {
         return None;
@@ -92,13 +92,13 @@ fn shortest(path: &str) -> String {
     format!("/{}{end}", segments.join("/"))
 }
 
-/// Sends a client to another path of this server; the method stays.
+/// Redirects to another path on this server, preserving the method.
 fn redirect(method: &Method, path: &str, query: Option<&str>) -> Response {
     let mut to = utf8_percent_encode(path, UNSAFE).to_string();
     if let Some(query) = query {
         to = format!("{to}?{query}");
     }
-    // A URI has no characters that a header may not have.
+    // Every valid URI is a valid header value.
     let Ok(location) = HeaderValue::try_from(&to) else { return StatusCode::BAD_REQUEST.into_response() };
     let mut response = match *method {
         Method::GET => {
@@ -114,7 +114,7 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Response {
     response
 }
 
-/// The address with letters and digits as such that were written as `%41`; `None` if there are none.
+/// Decodes percent-encoded letters, digits and underscores in the path; `None` if there are none.
 fn respelled(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
     let mut plain = String::with_capacity(path.len());
@@ -156,7 +156,7 @@ mod tests {
         ] {
             assert_eq!(shortest(path), short);
         }
-        // Browsers take a backslash for a slash.
+        // Browsers treat a backslash as a slash.
         let answer = redirect(&Method::GET, &shortest("//\\evil.example"), Some("a=1"));
         assert_eq!(answer.headers()[header::LOCATION], "/%5Cevil.example?a=1");
     }

@@ -26,14 +26,14 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::{Answered, QueryError, QueryRequest};
 
-/// Most steps of a range query.
+/// Maximum steps of a range query.
 const MAX_STEPS: i128 = 11_000;
 const NS_PER_MS: i128 = 1_000_000;
 
-/// Longest query that is read at once and not evaluated: its tree takes far more room than its text.
+/// Maximum length of a query that is parsed in the handler and not evaluated: the AST is far larger than the text.
 const SHOWN_BYTES: usize = 128 << 10;
 
-/// Said where `limit` cut an answer.
+/// Warning added when `limit` truncates a result.
 pub const TRUNCATED: &str = "results truncated due to limit";
 
 /// `GET|POST /api/v1/query`.
@@ -102,11 +102,11 @@ fn parse_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
     tree_of(app, params).map_err(|e| ApiError::parameter("query", e))
 }
 
-/// The tree of a query that is not evaluated.
+/// Parses the `query` parameter for endpoints that do not evaluate it.
 pub fn tree_of(app: &App, params: &Params) -> Result<Ast, String> {
     let text = params.get("query").unwrap_or_default();
     if text.len() > SHOWN_BYTES {
-        return Err(format!("a query of {} bytes is too long for this, one of {SHOWN_BYTES} is at most", text.len()));
+        return Err(format!("a query of {} bytes is too long for this API (limit {SHOWN_BYTES})", text.len()));
     }
     promql::parse(text, app.queries.parse_options()).map_err(|e| e.to_string())
 }
@@ -118,11 +118,11 @@ fn timeout(params: &Params) -> Result<Option<Duration>, ApiError> {
 fn lookback(params: &Params) -> Result<Option<i64>, ApiError> {
     let Some(text) = params.get("lookback_delta") else { return Ok(None) };
     let wrong = |e| ApiError::new(ErrorType::BadData, format!("error parsing lookback delta duration: {e}"));
-    // As in Prometheus, one that is not positive means the node's own.
+    // As in Prometheus, a non-positive value selects the default.
     parse_duration(text).map(|ns| (ns > 0).then_some(ns / NS_PER_MS as i64)).map_err(wrong)
 }
 
-/// Whether a parameter says yes.
+/// Whether a boolean parameter is true.
 fn is_set(params: &Params, name: &str) -> bool {
     matches!(params.get(name), Some("1" | "true"))
 }
@@ -137,7 +137,7 @@ async fn run(
     let no_time = request.timeout == Some(Duration::ZERO);
     match app.queries.run(request).await {
         Ok(answered) => Ok(answer(answered, limit, wanted, stats::warning(params))),
-        // Prometheus looks at the clock before it begins.
+        // Prometheus checks the deadline before it starts evaluating.
         Err(QueryError::Eval(EvalError::TimedOut)) if no_time => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
         }
@@ -170,14 +170,14 @@ fn truncate<T>(items: &mut Vec<T>, limit: usize) -> bool {
     over
 }
 
-/// What a query's failure means to a client.
+/// Maps a query error to an API error.
 pub fn query_error(error: &QueryError) -> ApiError {
     let error_type = match error {
         QueryError::Parse(_) => return ApiError::parameter("query", error),
         QueryError::RangeType(_) => return ApiError::parameter("query", error),
         QueryError::Lost => ErrorType::Internal,
         QueryError::Eval(e) => match e {
-            // Its message says where, as in Prometheus.
+            // The message includes the position, as in Prometheus.
             EvalError::Duration(e) => return ApiError::parameter("query", &e.message),
             EvalError::Panicked => ErrorType::Internal,
             EvalError::TimedOut => ErrorType::Timeout,

@@ -1,7 +1,7 @@
 //! Remote read: negotiation and framing of the request.
 //!
-//! *Invariants:* nothing is allocated for a body before what it declares was found within bounds. Errors are plain text,
-//! as clients of remote read expect them.
+//! *Invariants:* the declared size of a body is checked before memory is allocated for it. Errors are plain text, as
+//! remote read clients expect.
 //!
 //! *Not here:* reading and encoding (`query::read`).
 
@@ -27,7 +27,7 @@ use crate::query::{Done, Job, QueryKind, ReadQuery};
 /// Largest request after decompression.
 const REQUEST_BYTES: usize = 16 << 20;
 
-/// Most conditions of a request: each may be a pattern to compile.
+/// Maximum matchers per request: each may be a regex to compile.
 const MOST_MATCHERS: usize = 1000;
 
 const SAMPLES_TYPE: HeaderValue = HeaderValue::from_static("application/x-protobuf");
@@ -57,7 +57,7 @@ async fn samples(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Respons
     let Done { value: encoded, active } = app.queries.read_samples(job, queries).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let packed = snap::raw::Encoder::new().compress_vec(&encoded);
-    let packed = packed.map_err(|e| Error::new(Kind::Internal, format!("compress answer: {e}")))?;
+    let packed = packed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
     drop(encoded);
     active.budget.settle(packed.capacity() as u64);
     let mut response = Response::new(body_of(Bytes::from(packed), active));
@@ -68,7 +68,7 @@ async fn samples(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Respons
 
 async fn chunks(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Response, Error> {
     let mut frames = app.queries.read_chunks(job, queries);
-    // What fails before the first frame has a status of its own; later the connection is cut.
+    // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
     let rest = stream::unfold((first.map(Ok), frames), |(given, mut frames)| async move {
         let frame = match given {
@@ -82,7 +82,7 @@ async fn chunks(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Response
     Ok(response)
 }
 
-/// The queries of a request, and the form their answer takes; the error says what is wrong.
+/// Decodes a request into its queries and the negotiated response type.
 fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
     let declared = snap::raw::decompress_len(body).map_err(|e| format!("decompress request: {e}"))?;
     if declared > REQUEST_BYTES {

@@ -1,7 +1,6 @@
-//! Answers of the Prometheus HTTP API: the envelope, and error types with their status codes.
+//! Responses of the Prometheus HTTP API: the envelope, and error types with their status codes.
 //!
-//! *Invariants:* an error body always has `status`, `errorType` and `error`. The table from [`Kind`] to status stands
-//! here and nowhere else.
+//! *Invariants:* an error body always has `status`, `errorType` and `error`. [`Kind`] is mapped to a status only here.
 //!
 //! *Not here:* the shapes inside `data` (`api::http::json`).
 
@@ -16,29 +15,27 @@ use super::body::{Pieces, body_of};
 use crate::error::{Error, HasKind, Kind};
 use crate::query::Active;
 
-/// Seconds a refused writer is asked to wait.
+/// Default `Retry-After` for 429 and 503 responses.
 const RETRY_AFTER_SECONDS: &str = "5";
 
 /// `errorType` of the Prometheus API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorType {
-    /// The request is wrong.
+    /// The request is invalid.
     BadData,
     /// The query could not be evaluated.
     Execution,
-    /// The caller went away.
+    /// The query was cancelled or the client disconnected.
     Canceled,
     /// The query took too long.
     Timeout,
-    /// Our fault.
     Internal,
-    /// Not now.
+    /// A temporary failure; the client may retry.
     Unavailable,
-    /// Not with these settings.
+    /// The endpoint is disabled by configuration.
     Disabled,
-    /// No such thing.
     NotFound,
-    /// Not for who asks.
+    /// The caller lacks permission.
     Forbidden,
 }
 
@@ -47,12 +44,12 @@ impl ErrorType {
         match self {
             Self::BadData => ("bad_data", StatusCode::BAD_REQUEST),
             Self::Execution => ("execution", StatusCode::UNPROCESSABLE_ENTITY),
-            // nginx's code for it; Prometheus answers the same.
+            // nginx's "client closed request", which Prometheus also uses.
             Self::Canceled => ("canceled", StatusCode::from_u16(499).unwrap_or(StatusCode::REQUEST_TIMEOUT)),
             Self::Timeout => ("timeout", StatusCode::SERVICE_UNAVAILABLE),
             Self::Internal => ("internal", StatusCode::INTERNAL_SERVER_ERROR),
             Self::Unavailable => ("unavailable", StatusCode::SERVICE_UNAVAILABLE),
-            // Prometheus answers so where an API is switched off: there is no use in asking again.
+            // Prometheus returns 500 for a disabled API: retrying does not help.
             Self::Disabled => ("unavailable", StatusCode::INTERNAL_SERVER_ERROR),
             Self::NotFound => ("not_found", StatusCode::NOT_FOUND),
             Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN),
@@ -60,27 +57,24 @@ impl ErrorType {
     }
 }
 
-/// An error as the API words it.
+/// An error response of the JSON API.
 #[derive(Debug, Clone)]
 pub struct ApiError {
-    /// Sort of error.
     pub error_type: ErrorType,
-    /// What went wrong.
     pub message: String,
 }
 
 impl ApiError {
-    /// An error of `error_type`.
     pub fn new(error_type: ErrorType, message: impl Into<String>) -> Self {
         Self { error_type, message: message.into() }
     }
 
-    /// A parameter that cannot be used.
+    /// An error for an invalid parameter.
     pub fn parameter(name: &str, problem: impl std::fmt::Display) -> Self {
         Self::new(ErrorType::BadData, format!("invalid parameter \"{name}\": {problem}"))
     }
 
-    /// What an error of storage or ingestion means to a client.
+    /// Maps a storage or ingestion error to an API error.
     pub fn of(error: &(impl HasKind + std::fmt::Display)) -> Self {
         let error_type = match error.kind() {
             Kind::Invalid => ErrorType::BadData,
@@ -97,7 +91,7 @@ impl ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (word, status) = self.error_type.parts();
-        // A text is always JSON.
+        // Serialising a string cannot fail.
         let message = html_safe(&self.message).unwrap_or_default();
         let body = format!("{{\"status\":\"error\",\"errorType\":\"{word}\",\"error\":{message}}}");
         let mut response = json_response(status, body.into());
@@ -108,7 +102,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// The status and error body of a write that failed, in the words writers expect: plain text.
+/// Builds the response to a failed write, in the plain text that remote write senders expect.
 pub fn write_error(kind: Kind, message: String) -> Response {
     let status = match kind {
         Kind::Invalid => StatusCode::BAD_REQUEST,
@@ -128,7 +122,7 @@ fn plain_error(status: StatusCode, message: String) -> Response {
     response
 }
 
-/// A failure in plain text, for readers that are no users of the JSON API.
+/// Builds a plain-text error response for read endpoints outside the JSON API.
 pub fn read_error(error: &Error) -> Response {
     let api = ApiError::of(error);
     let (_, status) = api.error_type.parts();
@@ -139,16 +133,16 @@ pub fn read_error(error: &Error) -> Response {
 pub fn success(data: &impl Serialize) -> Response {
     match html_safe(data) {
         Ok(data) => enveloped(data, &[], &[], None),
-        Err(e) => ApiError::new(ErrorType::Internal, format!("encode answer: {e}")).into_response(),
+        Err(e) => ApiError::new(ErrorType::Internal, format!("encode response: {e}")).into_response(),
     }
 }
 
-/// Nothing to say: a success without a body.
+/// A success response without a body (204).
 pub fn no_data() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// The envelope around `data` that writes itself as JSON; `query` is over when all of it is sent.
+/// Wraps incrementally encoded `data` in the envelope. `query` stays active until the response is sent.
 pub fn enveloped(
     data: impl Pieces,
     warnings: &[String],
@@ -157,7 +151,7 @@ pub fn enveloped(
 ) -> Response {
     let mut tail = String::new();
     for (key, list) in [("warnings", warnings), ("infos", infos)] {
-        // A list of texts is always JSON.
+        // Serialising a list of strings cannot fail.
         if let (false, Ok(list)) = (list.is_empty(), html_safe(&list)) {
             tail.push_str(&format!(",\"{key}\":{list}"));
         }
@@ -187,7 +181,7 @@ fn json_response(status: StatusCode, body: Body) -> Response {
     response
 }
 
-/// JSON as Go's encoder writes it: `<`, `>`, `&` and two line separators are escaped, as for a page of HTML.
+/// Encodes JSON like Go, which escapes `<`, `>`, `&`, U+2028 and U+2029 for use in HTML.
 pub fn html_safe(data: &impl Serialize) -> serde_json::Result<String> {
     let mut out = Vec::new();
     push_html_safe(&mut out, data)?;
@@ -195,7 +189,7 @@ pub fn html_safe(data: &impl Serialize) -> serde_json::Result<String> {
     Ok(String::from_utf8(out).unwrap_or_default())
 }
 
-/// As [`html_safe`], appended.
+/// Like [`html_safe`], but appends to `out`.
 pub fn push_html_safe(out: &mut Vec<u8>, data: &impl Serialize) -> serde_json::Result<()> {
     data.serialize(&mut serde_json::Serializer::with_formatter(out, HtmlSafe))
 }

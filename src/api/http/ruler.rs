@@ -1,6 +1,7 @@
-//! The configuration API of rules, at the paths of Mimir and Cortex; rule files are read again here, too.
+//! The rule configuration API at Mimir's and Cortex's paths, and reloading of rule files.
 //!
-//! *Invariants:* a change is in force when it is answered. Groups of files are neither shown nor changed.
+//! *Invariants:* a change is in effect when its response is sent. Groups from rule files are neither listed nor
+//! changed.
 //!
 //! *Not here:* the state of rules (`api::http::rules`).
 
@@ -27,24 +28,21 @@ use crate::model::TenantId;
 use crate::rules::file::{FileOptions, Group, read_group};
 use crate::rules::written::WrittenGroup;
 
-/// How long a change of rules may take. Clients wait no longer.
+/// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What handlers need for rules.
+/// Ruler components used by the handlers.
 pub struct Rules {
-    /// What they are evaluated with.
     pub tools: std::sync::Arc<Tools>,
-    /// The files of this node.
     pub files: RuleFiles,
-    /// What records the past.
     pub backfills: Backfills,
 }
 
-/// Has a change decided, or says that it is not known whether it will be.
+/// Proposes a change. After a timeout the change may still be committed.
 async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::Answer, Refusal>, ApiError> {
     let proposed = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.tools.client.propose(command)).await;
     let late = |_| {
-        let what = "a majority of the nodes that decide on rules has not answered in time: the change may take effect later, or repeat it";
+        let what = "no majority of the alerting group responded in time: the change may take effect later; retry it";
         Err(Error::new(Kind::Unavailable, what))
     };
     proposed.unwrap_or_else(late).map_err(|e| ApiError::of(&e))
@@ -53,7 +51,7 @@ async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::Answer,
 fn yaml(data: &impl Serialize) -> Response {
     match serde_saphyr::to_string(data) {
         Ok(text) => ([(header::CONTENT_TYPE, "application/yaml")], text).into_response(),
-        Err(e) => ApiError::new(ErrorType::Internal, format!("encode answer: {e}")).into_response(),
+        Err(e) => ApiError::new(ErrorType::Internal, format!("encode response: {e}")).into_response(),
     }
 }
 
@@ -78,7 +76,8 @@ fn shown(groups: &BTreeMap<String, Vec<Group>>) -> Response {
     yaml(&written.collect::<BTreeMap<&String, Vec<WrittenGroup<'_>>>>())
 }
 
-/// All groups of a tenant. Without any the map is empty, as in Mimir: Alloy takes 404 for a failure and sets none.
+/// Lists a tenant's groups. Returns an empty map if there are none, as Mimir does: Alloy treats 404 as a failure and
+/// then uploads no rules.
 pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     Ok(shown(&groups(&app, &tenant).await?))
 }
@@ -94,7 +93,6 @@ pub async fn namespace(
     Ok(if groups.is_empty() { absent("no rule groups found") } else { shown(&groups) })
 }
 
-/// One group.
 pub async fn group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -110,7 +108,7 @@ fn accepted() -> Response {
     (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Sets a group of a namespace.
+/// Creates or replaces a group in a namespace.
 pub async fn set(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -132,7 +130,7 @@ pub async fn set(
     let definition = Definition::new(group, app.rules.files.defaults, tools.parse).map_err(wrong)?;
     let adopts = tools.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
     tools.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    // Rules that were given alerts of others and not evaluated since keep them, as any rule of a group that is set again.
+    // Rules that adopted alerts and have not been evaluated since keep them, like any rule of a replaced group.
     let is_new = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
     let has_adopted = tools.client.state.group(&key).is_some_and(|group| group.rules.iter().any(is_new));
     let command = SetGroup { key, definition };
@@ -144,7 +142,7 @@ pub async fn set(
     Ok(accepted())
 }
 
-/// Refuses a group that is more than its tenant may have.
+/// Rejects a group that exceeds its tenant's limits.
 async fn check_limits(app: &App, key: &GroupKey, group: &Group) -> Result<(), ApiError> {
     let limits = app.ingest.config.limits_of(&key.tenant);
     let refuse = |what: &str, setting: &str, most: u64, count: u64| {
@@ -175,7 +173,6 @@ async fn remove(app: &App, command: DeleteGroups, none: &str) -> Result<Response
     }
 }
 
-/// Removes a group.
 pub async fn delete_group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -195,7 +192,7 @@ pub async fn clear(
     remove(&app, command, "group namespace does not exist").await
 }
 
-/// `POST /-/reload`: reads the configuration of this node again, and its rule files, which then hold for the whole cluster.
+/// `POST /-/reload`: reloads this node's configuration and rule files. The rules then apply to the whole cluster.
 pub async fn reload(State(app): State<App>) -> Response {
     match app.rules.files.reload(&app.ingest.config, &app.rules.tools.client).await {
         Ok(()) => {

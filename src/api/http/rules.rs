@@ -1,6 +1,6 @@
 //! The state of rules and alerts, as Prometheus shows it.
 //!
-//! *Invariants:* every node answers alike: what it shows is what was decided. Annotations are expanded for the answer.
+//! *Invariants:* every node returns the same, committed state. Annotation templates are expanded per request.
 //!
 //! *Not here:* changing rules (`api::http::ruler`).
 
@@ -28,10 +28,10 @@ use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 
-/// The time of an evaluation that never was.
+/// Go's zero time, shown for a rule that was never evaluated.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// Which rules are asked for.
+/// The rule filter of a request.
 struct Filter<'a> {
     kind: String,
     names: Vec<&'a str>,
@@ -54,7 +54,7 @@ impl<'a> Filter<'a> {
             let problem = format!("strconv.ParseBool: parsing {}: invalid syntax", Quoted(alerts));
             return Err(ApiError::parameter("exclude_alerts", format!("error converting exclude_alerts: {problem}")));
         }
-        // Prometheus' names, and those without brackets, which Mimir takes, too.
+        // Accept Prometheus' parameter names and, like Mimir, the forms without brackets.
         let all = |name, short| params.all(name).chain(params.all(short)).collect();
         let names = all("rule_name[]", "rule_name");
         let (groups, files) = (all("rule_group[]", "rule_group"), all("file[]", "file"));
@@ -108,7 +108,7 @@ pub async fn rules(State(app): State<App>, Tenant(tenant): Tenant, params: Param
     Ok(success(&data))
 }
 
-/// Which part of the groups is asked for.
+/// Pagination parameters of a request.
 struct Page {
     limit: Option<usize>,
     token: Option<String>,
@@ -138,7 +138,7 @@ impl Page {
         Ok(Self { limit, token: token.map(str::to_owned) })
     }
 
-    /// The number of its first group.
+    /// Index of the page's first group.
     fn begin(&self, all: &[(GroupKey, Arc<RuleGroup>)]) -> Result<usize, ApiError> {
         let Some(wanted) = &self.token else { return Ok(0) };
         all.iter().position(|(key, _)| token(key) == *wanted).ok_or_else(|| {
@@ -259,7 +259,7 @@ fn texts(labels: &Labels) -> BTreeMap<&str, &str> {
     labels.iter().collect()
 }
 
-/// A value as Go writes it with an exponent and as few digits as tell it apart.
+/// Formats a value like Go: in exponent notation, with the fewest digits that round-trip.
 fn shown_value(value: &Sample) -> String {
     let v = match value {
         Sample::Float(v) => *v,
@@ -277,7 +277,7 @@ fn shown_value(value: &Sample) -> String {
     format!("{digits}e{sign}{exponent:0>2}")
 }
 
-/// `GET /api/v1/alerts`: pending and firing ones.
+/// `GET /api/v1/alerts`: pending and firing alerts.
 pub async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     app.rules.tools.client.known().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {

@@ -1,8 +1,8 @@
-//! Searching metric names, label names and label values by what somebody types.
+//! Fuzzy search endpoints for metric names, label names and label values.
 //!
-//! *Invariants:* an answer is lines of JSON: batches of results, and at the end whether there are more.
+//! *Invariants:* a response is NDJSON: batches of results, then a trailer with `has_more`.
 //!
-//! *Not here:* what fits a term (`query::search`).
+//! *Not here:* matching and scoring (`query::search`).
 
 use std::collections::HashMap;
 
@@ -25,25 +25,22 @@ use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
 use crate::query::search::{Algorithm, Hit, Order, Search};
 use crate::query::{Active, Job, Leaf, QueryKind};
 
-/// Most terms of a search.
 const MOST_TERMS: usize = 32;
-/// Longest term, bytes: scoring takes the square of it.
+/// Maximum term length; scoring time is quadratic in it.
 const TERM_BYTES: usize = 1024;
-/// Results unless asked otherwise, and those of a batch.
+/// Default for `limit` and `batch_size`.
 const RESULTS: usize = 100;
-/// Most results that may be asked for.
 const MOST_RESULTS: usize = 10_000;
-/// How far back is searched unless asked otherwise, milliseconds.
+/// How far back a search looks by default.
 const BACK_MS: i64 = 3_600_000;
 
-/// What is searched in.
 #[derive(Debug, Clone)]
 enum Place {
     Names,
     Values(String),
 }
 
-/// A request, checked.
+/// A validated search request.
 struct Wanted {
     search: Search,
     selectors: Vec<Vec<Matcher>>,
@@ -120,7 +117,7 @@ fn find<'a>(leaf: &'a Leaf, active: &'a Active, wanted: Wanted, place: Place) ->
     .boxed()
 }
 
-/// The lines of an answer.
+/// Incremental NDJSON encoder for the results.
 struct Lines {
     rest: std::vec::IntoIter<Hit>,
     metadata: HashMap<String, MetadataRow>,
@@ -155,7 +152,7 @@ impl Pieces for Lines {
             self.begun = true;
             let records: Vec<Record<'_>> = hits.iter().map(|hit| self.record(hit)).collect();
             out.extend_from_slice(b"{\"results\":");
-            // Writing texts and finite numbers to a Vec cannot fail.
+            // Writing strings and finite numbers to a Vec cannot fail.
             let _ = push_html_safe(out, &records);
             out.extend_from_slice(b"}\n");
         }
@@ -239,14 +236,14 @@ fn order(params: &Params, what: &str, no_terms: bool) -> Result<Order, ApiError>
     }
 }
 
-/// A number of results; absent and 0 mean the default.
+/// Parses a result count; absent or 0 selects the default.
 fn count(params: &Params, name: &str) -> Result<usize, ApiError> {
     let Some(text) = params.get(name) else { return Ok(RESULTS) };
     let wrong = |_| bad(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
     text.parse().map_err(wrong).map(|n: usize| if n == 0 { RESULTS } else { n })
 }
 
-/// A truth value in the words Go takes.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn flag(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
     match params.get(name) {
         None => Ok(default),

@@ -1,9 +1,9 @@
-//! The node's own metrics as JSON: messages `io.prometheus.client.MetricFamily` as protocol buffers are written in it.
+//! The node's own metrics as `io.prometheus.client.MetricFamily` messages in the protobuf JSON mapping.
 //!
-//! *Invariants:* 64-bit integers are texts; floats are numbers or `"NaN"`, `"Infinity"`, `"-Infinity"`; types are written
-//! by their names. Fields that a metric does not have are left out.
+//! *Invariants:* 64-bit integers are strings; floats are numbers or `"NaN"`, `"Infinity"`, `"-Infinity"`; types are
+//! written by name. Absent fields are omitted.
 //!
-//! *Not here:* what is measured (each module's `Metrics`), the text form (`api::http::health`).
+//! *Not here:* metric definitions (each module's `Metrics`), the text format (`api::http::health`).
 //!
 //! Source: <https://protobuf.dev/programming-guides/json/>
 
@@ -18,8 +18,8 @@ use super::tenant::Tenant;
 use crate::model::{MatchOp, Matcher};
 use crate::proto::client::{Histogram, LabelPair, Metric, MetricFamily, MetricType, Summary};
 
-/// `GET /api/v1/status/self_metrics`: of the metrics whose name matches `metric_name_pattern`, if there is one. Figures
-/// about other tenants are left out, unless operators ask.
+/// `GET /api/v1/status/self_metrics`, optionally filtered by `metric_name_pattern`. Metrics about other tenants are
+/// visible only to the operator tenant.
 pub async fn self_metrics(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -79,7 +79,7 @@ fn summary(summary: &Summary) -> Value {
     })
 }
 
-/// Classic buckets: no metric of ours has others.
+/// Encodes classic buckets only; the node has no native histogram metrics.
 fn histogram(histogram: &Histogram) -> Value {
     let buckets: Vec<_> = histogram
         .bucket
@@ -97,7 +97,7 @@ fn double(value: f64) -> Value {
     match value {
         v if v.is_nan() => json!("NaN"),
         v if v.is_infinite() => json!(if v > 0.0 { "Infinity" } else { "-Infinity" }),
-        // As Go writes it: no fraction where there is none.
+        // Like Go, write integers without a fraction.
         v if v.fract() == 0.0 && v.abs() < 1e15 => json!(v as i64),
         v => json!(v),
     }

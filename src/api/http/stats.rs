@@ -1,7 +1,7 @@
-//! What a query cost, as `stats=…` answers it.
+//! Query statistics for the `stats` parameter.
 //!
-//! *Invariants:* names and figures under `timings` and `samples` are those of Prometheus; what only we know stands under
-//! `storage`. Figures per step are given for `stats=all` alone, and only where `promql-per-step-stats` is on.
+//! *Invariants:* `timings` and `samples` match Prometheus; Metrolith's own statistics are under `storage`. Per-step
+//! statistics require both `stats=all` and `promql-per-step-stats`.
 //!
 //! *Not here:* counting (`promql::exec::counts`, `query::job`).
 
@@ -14,19 +14,17 @@ use crate::model::labels::Quoted;
 use crate::promql::exec::result::QueryStats;
 use crate::query::Active;
 
-/// Which figures are asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StatsWanted {
-    /// None.
     None,
-    /// Those of the whole query.
+    /// Totals for the whole query.
     Total,
-    /// Those of each step too.
+    /// Totals and per-step statistics.
     All,
 }
 
 impl StatsWanted {
-    /// What a request asks for, and gets with these features.
+    /// The requested level, limited by the enabled features.
     pub fn of(params: &Params, features: Features) -> Self {
         match params.get("stats") {
             None => Self::None,
@@ -36,14 +34,13 @@ impl StatsWanted {
     }
 }
 
-/// What is to be said about the parameter: every text asks for figures, and two of them will go on to do so.
+/// Returns a deprecation warning for values other than `true` and `all`, which still enable statistics.
 pub fn warning(params: &Params) -> Option<String> {
     let value = params.get("stats").filter(|value| !matches!(*value, "true" | "all"))?;
     let deprecated = "is deprecated and will be rejected in the next major release";
     Some(format!("value {} for parameter \"stats\" {deprecated}, use \"true\" or \"all\"", Quoted(value)))
 }
 
-/// The figures as JSON.
 pub fn to_json(active: &Active, stats: &QueryStats, wanted: StatsWanted) -> String {
     let (spent, fetched) = (*active.spent.lock(), active.fetched.totals());
     let evaluation = spent.prepare + spent.evaluate;

@@ -1,7 +1,7 @@
-//! What this node is: build, configuration, process, and the series it holds, in the shapes Grafana and others look at.
+//! Status endpoints for build, configuration, process and series, in the shapes that Grafana and other clients expect.
 //!
-//! *Invariants:* `buildinfo` is what Grafana decides by: `version` is one of Prometheus, `application` names us and the
-//! features are strings.
+//! *Invariants:* Grafana detects capabilities from `buildinfo`, so `version` is a Prometheus version, `application`
+//! names Metrolith, and feature values are strings.
 //!
 //! *Not here:* readiness (`api::http::health`).
 
@@ -23,13 +23,12 @@ use crate::query::statistics::Ranked;
 use crate::query::{Done, Job, QueryKind};
 use crate::store::catalog::snapshot::Block;
 
-/// Entries of each list of `status/tsdb`, unless asked otherwise.
+/// Default number of entries per list in `status/tsdb`.
 const TOP: usize = 10;
-/// Most entries that may be asked for.
 const MOST_TOP: usize = 10_000;
 
-/// The version of Prometheus whose API this is: clients choose by it what to ask and how. Grafana, for one, asks for
-/// label values with selectors only from 2.24 on.
+/// The Prometheus version whose API is implemented. Clients choose their requests by it: Grafana, for example, sends
+/// selectors with label value requests only from 2.24 on.
 const PROMETHEUS_VERSION: &str = "3.14.0";
 
 /// `GET /api/v1/status/buildinfo`.
@@ -57,7 +56,7 @@ pub async fn config(State(app): State<App>) -> Response {
     success(&json!({ "yaml": app.ingest.config.to_yaml() }))
 }
 
-/// `GET /api/v1/status/ha_tracker`: which replicas of senders count.
+/// `GET /api/v1/status/ha_tracker`: the elected replica of each HA pair.
 pub async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let client = &app.rules.tools.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
@@ -74,7 +73,7 @@ pub async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Resul
     Ok(success(&clusters.collect::<Vec<Value>>()))
 }
 
-/// `GET /config`, as Mimir has it: the same as a file, and the limits of single tenants.
+/// `GET /config`, as in Mimir: the configuration as a YAML file, with per-tenant overrides.
 pub async fn config_file(State(app): State<App>) -> Response {
     let yaml = app.ingest.config.to_yaml_with_overrides();
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], yaml).into_response()
@@ -107,7 +106,7 @@ pub async fn runtimeinfo(State(app): State<App>) -> Response {
     }))
 }
 
-/// `GET /api/v1/status/walreplay`: a node answers only when its log is applied.
+/// `GET /api/v1/status/walreplay`: always zero, because the API is served only after the log is replayed.
 pub async fn walreplay() -> Response {
     success(&json!({"min": 0, "max": 0, "current": 0}))
 }
@@ -201,7 +200,7 @@ pub async fn blocks(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Re
     Ok(success(&json!({ "blocks": blocks })))
 }
 
-/// A block under Prometheus' names; its maximum is exclusive there.
+/// Describes a block with Prometheus' field names; `maxTime` is exclusive.
 fn describe(block: &Block) -> Value {
     let series = block.file("series").map_or(0, |file| file.rows);
     json!({

@@ -1,13 +1,13 @@
-//! Who asks: the tenant of a request, from `X-Scope-OrgID`.
+//! Extracts the tenant of a request from `X-Scope-OrgID`.
 //!
-//! A proxy that adds its own header to that of the client, or joins both with a comma, leaves open which one it vouches for.
+//! If a proxy adds its header to the client's, or joins the two with a comma, it is unclear which value to trust.
 //!
-//! *Invariants:* a header that is there must be valid; only its absence means `anonymous`. Of several values none is chosen:
-//! they are the same, or the request is refused.
+//! *Invariants:* a header that is present must be valid; only its absence means `anonymous`. Multiple values must be
+//! equal, or the request is rejected.
 //!
-//! A caller that is limited to tenants asks as one of them, see `access`.
+//! A caller restricted to some tenants must use one of them, see `access`.
 //!
-//! *Not here:* what a tenant may do (`ingest::admit`).
+//! *Not here:* tenant limits (`ingest::admit`).
 
 use std::sync::Arc;
 

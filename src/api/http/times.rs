@@ -1,7 +1,7 @@
-//! Times and durations of requests, read as Prometheus' API reads them.
+//! Parses times and durations in requests like Prometheus' API.
 //!
-//! *Invariants:* what Prometheus takes is taken with the same meaning, and what it refuses is refused, except where it
-//! calculates beyond its range: numbers that are none are refused, far times stay what they are.
+//! *Invariants:* the accepted inputs and their meaning match Prometheus, except where Prometheus overflows: non-finite
+//! numbers are rejected, and distant times do not wrap around.
 //!
 //! *Not here:* durations of queries and settings (`promql::literal`, `model::time`).
 
@@ -11,17 +11,16 @@ use crate::model::labels::Quoted;
 use crate::model::number::parse_float;
 use crate::model::time::parse_duration_ms;
 
-/// Earliest and latest times the API writes out for "no bound" and takes back (Prometheus `MinTime`, `MaxTime`).
+/// The times that clients send for "unbounded" (Prometheus' `MinTime` and `MaxTime`).
 const MIN_TIME: &str = "-292273086-05-16T16:47:06Z";
 pub(super) const MAX_TIME: &str = "292277025-08-18T07:12:54.999999999Z";
-/// What they mean here, milliseconds.
+/// The values of `MIN_TIME` and `MAX_TIME` here, in milliseconds.
 const WIDEST: (i64, i64) = (i64::MIN / 4, i64::MAX / 4);
 
-/// Reads a time: unix seconds or RFC 3339. Milliseconds, those beyond the widest times brought back to them so that a
-/// step or a lookback more never overflows.
+/// Parses Unix seconds or RFC 3339 into milliseconds, clamped so that adding a step or lookback never overflows.
 pub fn parse_time(text: &str) -> Result<i64, String> {
     if let Some(seconds) = parse_float(text) {
-        // The fraction is rounded by itself: together with the seconds it has lost its last digits.
+        // Round the fraction separately: scaling it together with the seconds would lose its last digits.
         let (whole, fraction) = (seconds.trunc(), (seconds.fract() * 1000.0).round());
         let ms = (whole as i128).saturating_mul(1000).saturating_add(fraction as i128);
         let ms = ms.clamp(WIDEST.0.into(), WIDEST.1.into());
@@ -34,8 +33,8 @@ pub fn parse_time(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Reads a time as Go does (`time.RFC3339Nano`): the hour may have one digit, the fraction any number of them behind a
-/// dot or a comma.
+/// Parses a time like Go's `time.RFC3339Nano`: the hour may have one digit, and the fraction may have any length and
+/// follow a dot or a comma.
 fn rfc3339(text: &[u8]) -> Option<i64> {
     let mut rest = text;
     let year = digits(&mut rest, 4)?;
@@ -66,14 +65,14 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
     };
     let date = Date::new(year as i16, month as i8, day as i8).ok()?;
     let time = Time::new(hour as i8, minute as i8, second as i8, 0).ok()?;
-    // Not a `Timestamp`: that ends a day before the year 9999 does.
+    // Not a `Timestamp`, whose range ends a day before the end of the year 9999.
     let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     let seconds = date.to_datetime(time).duration_since(epoch).as_secs() - offset * 60;
-    // Parts of a millisecond are cut off towards 1970.
+    // Fractions of a millisecond are truncated towards 1970.
     Some(seconds * 1000 + ms + i64::from(more && seconds < 0))
 }
 
-/// Takes a number of exactly so many digits.
+/// Consumes a number of exactly `count` digits.
 fn digits(rest: &mut &[u8], count: usize) -> Option<i64> {
     let (number, after) = rest.split_at_checked(count)?;
     *rest = after;
@@ -81,19 +80,19 @@ fn digits(rest: &mut &[u8], count: usize) -> Option<i64> {
     number.iter().try_fold(0, add)
 }
 
-/// Takes one byte.
+/// Consumes one byte, which must be `expected`.
 fn after<'a, 'b>(rest: &'a mut &'b [u8], wanted: u8) -> Option<&'a mut &'b [u8]> {
     let (first, after) = rest.split_first()?;
     *rest = after;
     (*first == wanted).then_some(rest)
 }
 
-/// Reads a duration: seconds, or Prometheus' form. Nanoseconds.
+/// Parses seconds or a Prometheus duration into nanoseconds.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let wrong = || format!("cannot parse {} to a valid duration", Quoted(text));
     if let Some(seconds) = parse_float(text) {
         let ns = seconds * 1e9;
-        // The float next to the greatest `i64` is one too many.
+        // Strictly less, because `i64::MAX as f64` rounds up to 2^63.
         let fits = ns.abs() < i64::MAX as f64;
         return if fits { Ok(ns as i64) } else { Err(format!("{}. It overflows int64", wrong())) };
     }
@@ -115,7 +114,7 @@ mod tests {
             ("-1.5", -1500),
             ("0x1p4", 16_000),
             ("1_735_691_400", 1_735_691_400_000),
-            // Half a millisecond is less than that once it stands behind so many seconds.
+            // At this magnitude the nearest float is just below half a millisecond.
             ("1735691400.0005", 1_735_691_400_000),
             ("2026-06-01T00:00:00Z", 1_780_272_000_000),
             ("2026-06-01T02:00:00.5+02:00", 1_780_272_000_500),

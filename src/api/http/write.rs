@@ -1,7 +1,7 @@
 //! Remote write, 1.0 and 2.0.
 //!
-//! *Invariants:* 2xx means every sample not named as refused is durable. 400 tells the sender not to repeat, 429 and 503
-//! to repeat later; the counts of what was stored are in the headers wherever they are known.
+//! *Invariants:* 2xx means that every sample not reported as rejected is durable. The sender must not retry after 400,
+//! and should retry after 429 or 503. The headers carry the stored counts whenever they are known.
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
@@ -26,14 +26,14 @@ use crate::ingest::decode::Protocol;
 use crate::ingest::outcome::WriteOutcome;
 use crate::model::TenantId;
 
-/// Longest a sender may take to send its body.
+/// Timeout for receiving the request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 const SAMPLES: &str = "x-prometheus-remote-write-samples-written";
 const HISTOGRAMS: &str = "x-prometheus-remote-write-histograms-written";
 const EXEMPLARS: &str = "x-prometheus-remote-write-exemplars-written";
 
-/// `POST /api/v1/write` and its other names.
+/// `POST /api/v1/write` and its aliases.
 pub async fn remote_write(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -61,7 +61,7 @@ async fn answer(
         Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
     };
     let length = text(header::CONTENT_LENGTH).and_then(|v| v.parse::<usize>().ok());
-    // In a task of its own: a client that goes away in the middle must not leave a request half accounted for.
+    // Run in a separate task, so that a client disconnect cannot leave the request half accounted for.
     let sender = client.map(|Extension(ClientAddress(address))| address);
     let app = Arc::clone(app);
     let work = tokio::spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
@@ -72,11 +72,11 @@ async fn answer(
     }
 }
 
-/// Why nothing was stored, or perhaps not all.
+/// A failed write; some of its samples may still have been stored.
 struct Refused {
     kind: Kind,
     message: String,
-    /// Seconds after which there is room, where that is known.
+    /// Seconds until capacity is available, if known.
     retry_after_s: Option<u64>,
 }
 
@@ -99,7 +99,7 @@ impl IntoResponse for Refused {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
         match self.kind {
-            // Some shards may have stored their part, or do so yet.
+            // Omit the counts: some shards may have stored their part, or may still do so.
             Kind::Unavailable | Kind::Internal => response,
             _ => with_counts(response, &WriteOutcome::default()),
         }
@@ -124,7 +124,7 @@ async fn read_and_write(
         if length.is_some() {
             return axum::body::to_bytes(body, limit).await.map_err(broken);
         }
-        // How long it is shows while it comes: it takes its room piece by piece.
+        // The length is unknown, so reserve capacity as the chunks arrive.
         let (mut pieces, mut all) = (body.into_data_stream(), BytesMut::new());
         while let Some(piece) = pieces.next().await {
             let piece = piece.map_err(broken)?;
@@ -137,11 +137,11 @@ async fn read_and_write(
         Ok(all.freeze())
     };
     let late =
-        |_| Refused::from((Kind::Unavailable, format!("read body: not there after {} s", BODY_TIMEOUT.as_secs())));
+        |_| Refused::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
     let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(late)??;
     match app.ingest.write(pass, sender, tenant, protocol, &body).await {
         Err(e @ IngestError::NotTaken { .. }) => {
-            // After `write.timeout` it is worth another moment to say why.
+            // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
             let lack = app.cluster.lack().await.map_or_else(String::new, |lack| format!("; {lack}"));
             Err((e.kind(), format!("{e}{lack}")).into())
         }

@@ -1,6 +1,6 @@
-//! The web configuration file: that of Prometheus and its exporters, with tokens, roles and tenants besides.
+//! The web configuration file of Prometheus and its exporters, extended with tokens, roles and tenants.
 //!
-//! *Invariants:* a file that is wrong is refused as a whole, also for a setting that Prometheus has and this server has not.
+//! *Invariants:* an invalid file is rejected entirely, as is one with a Prometheus setting that this server lacks.
 //!
 //! *Not here:* certificates (`keys`), checking passwords (`passwords`).
 
@@ -16,13 +16,11 @@ use super::keys::Keys;
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 
-/// Why a web configuration file was refused.
+/// An invalid or unreadable web configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("web configuration {path}: {what}")]
 pub struct WebError {
-    /// The file.
     pub path: String,
-    /// What is wrong.
     pub what: String,
 }
 
@@ -32,11 +30,11 @@ impl HasKind for WebError {
     }
 }
 
-/// What a caller may do.
+/// A permission granted to a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Query.
+    /// Run queries and look-ups.
     Read,
     /// Write samples and rules.
     Write,
@@ -47,7 +45,7 @@ pub enum Role {
 impl Role {
     const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
-    /// As a file has it.
+    /// The role's name in the file.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -57,7 +55,7 @@ impl Role {
     }
 }
 
-/// The file as it stands.
+/// The file as deserialised, before validation.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Written {
@@ -68,7 +66,7 @@ struct Written {
     access: BTreeMap<String, Access>,
 }
 
-/// TLS of the server, by Prometheus' names.
+/// Server TLS settings, with Prometheus' names.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct TlsServer {
@@ -78,7 +76,7 @@ pub(super) struct TlsServer {
     pub(super) client_ca_file: PathBuf,
     pub(super) min_version: String,
     pub(super) max_version: String,
-    /// The server chooses, as Go's does whatever this says.
+    /// Accepted but ignored, as in Go.
     pub(super) prefer_server_cipher_suites: bool,
 }
 
@@ -103,7 +101,7 @@ struct Access {
     roles: Option<Vec<Role>>,
 }
 
-/// The file as it is used.
+/// The validated configuration.
 #[derive(Default)]
 pub(super) struct WebFile {
     pub(super) keys: Option<Keys>,
@@ -112,7 +110,7 @@ pub(super) struct WebFile {
     /// Names by the SHA-256 of the token.
     tokens: BTreeMap<[u8; 32], String>,
     callers: BTreeMap<String, Caller>,
-    /// What files said: their content decides whether anything is new.
+    /// Digest of the file and the certificates it names, used to detect changes.
     digest: [u8; 32],
 }
 
@@ -131,14 +129,14 @@ impl WebFile {
         self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token))).map(String::as_str)
     }
 
-    /// A caller who is known; one of whom the file says no more may do everything.
+    /// Looks up an authenticated caller. Without an `access` entry, it has all roles and tenants.
     pub(super) fn caller(&self, name: String) -> Caller {
         let all = || Caller { name: name.clone(), roles: Role::ALL.to_vec(), tenants: Vec::new() };
         self.callers.get(&name).cloned().unwrap_or_else(all)
     }
 }
 
-/// Reads the file, and the certificates that it names, relative to it.
+/// Reads the file and its certificates, whose paths are relative to the file.
 pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
     let wrong = |what: String| WebError { path: path.display().to_string(), what };
     let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
@@ -155,7 +153,7 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
     }
     for (name, value) in &written.http_server_config.headers {
         let header = name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
-        file.headers.push(header.ok_or_else(|| wrong(format!("http_server_config.headers: {name:?} is no header")))?);
+        file.headers.push(header.ok_or_else(|| wrong(format!("http_server_config.headers: {name:?} is invalid")))?);
     }
     for (name, hash) in &written.basic_auth_users {
         if let Err(e) = hash.parse::<bcrypt::HashParts>() {

@@ -1,6 +1,6 @@
-//! TLS of the HTTP server.
+//! TLS configuration of the HTTP server.
 //!
-//! *Invariants:* the key is that of the certificate, or there is no server with them.
+//! *Invariants:* a key that does not match the certificate is rejected.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,15 +16,14 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion
 
 use super::file::TlsServer;
 
-/// What connections are secured with.
 pub(super) struct Keys {
     pub(super) acceptor: TlsAcceptor,
-    /// Of all files.
+    /// Digest of the certificate, key and CA files.
     pub(super) digest: [u8; 32],
 }
 
 impl Keys {
-    /// Reads certificates, which are relative to `dir`.
+    /// Reads the certificates and key, resolving paths relative to `dir`.
     pub(super) fn read(tls: &TlsServer, dir: &Path, http2: bool) -> Result<Self, String> {
         let mut digest = Sha256::new();
         let mut read = |key: &str, file: &Path| {
@@ -75,7 +74,7 @@ fn certificates(key: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, S
     }
 }
 
-/// The versions between the least and the most that the file names. Those before 1.2 are broken, and no client needs them.
+/// The TLS versions from `min_version` to `max_version`. Versions before 1.2 are broken, and no client needs them.
 fn versions(tls: &TlsServer) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
     let number = |key: &str, text: &str, default: u8| match text {
         "" => Ok(default),

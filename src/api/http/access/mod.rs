@@ -1,10 +1,10 @@
-//! Who may ask this node for what, where a web configuration file says that not everybody may.
+//! Authentication and authorisation of HTTP requests, as set in the web configuration file.
 //!
-//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are to read, to write and to administer; it may be limited to
-//! some tenants.
+//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, write and admin; it may be
+//! restricted to some tenants.
 //!
-//! *Invariants:* without users and tokens everybody may do everything. With them only the paths for probes are open. A caller that is
-//! limited to tenants gets no answer about other tenants, nor about the node as a whole.
+//! *Invariants:* without users or tokens, every request is allowed. With them, only the health and readiness paths are
+//! open. A caller restricted to tenants gets no data about other tenants or the node as a whole.
 //!
 //! *Not here:* the file and TLS (`file`, `keys`), other nodes (`peers::tls`).
 
@@ -30,24 +30,22 @@ pub use file::{Role, WebError};
 use file::{WebFile, read};
 use passwords::Passwords;
 
-/// How often the files are looked at.
+/// How often the files are checked for changes.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// Paths that answer without a login: probes have none.
+/// Paths served without authentication, because health probes have no credentials.
 const OPEN: [&str; 3] = ["/-/healthy", "/-/ready", "/ready"];
 
 /// A user or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// Its name.
     pub name: String,
-    /// What it may do.
     pub roles: Vec<Role>,
-    /// Whose samples it may read and write; empty: all tenants'.
+    /// Tenants the caller may access; empty means all.
     pub tenants: Vec<TenantId>,
 }
 
-/// The web configuration file; clones share what it says now.
+/// The current web configuration, shared between clones.
 #[derive(Clone, Default)]
 pub struct WebConfig(Arc<Shared>);
 
@@ -59,7 +57,7 @@ struct Shared {
 }
 
 impl WebConfig {
-    /// Reads the file; an empty path is none.
+    /// Reads the file. An empty path gives the default configuration.
     pub fn open(path: &str) -> Result<Self, WebError> {
         if path.is_empty() {
             return Ok(Self::default());
@@ -69,7 +67,7 @@ impl WebConfig {
         Ok(Self(Arc::new(Shared { path: Some(path), now, passwords: Passwords::default() })))
     }
 
-    /// Takes up new files, as Prometheus does; does not end.
+    /// Reloads the files when they change, as Prometheus does. Never returns.
     pub async fn watch(self) -> Infallible {
         let Some(path) = self.0.path.clone() else { return std::future::pending().await };
         let mut before = None;
@@ -79,13 +77,13 @@ impl WebConfig {
             let Ok(found) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
             match found {
                 Ok(found) if found != **self.0.now.load() => {
-                    tracing::info!("the web configuration file has changed and is in force");
+                    tracing::info!("reloaded the web configuration file");
                     self.0.now.store(Arc::new(found));
                     before = None;
                 }
                 Ok(_) => before = None,
                 Err(e) if before.as_ref() != Some(&e) => {
-                    tracing::error!(error = %e, "the web configuration file is wrong, the one before stays in force");
+                    tracing::error!(error = %e, "invalid web configuration file, keeping the previous configuration");
                     before = Some(e);
                 }
                 Err(_) => {}
@@ -93,17 +91,17 @@ impl WebConfig {
         }
     }
 
-    /// Whether callers have to say who they are.
+    /// Whether requests must authenticate.
     pub fn needs_login(&self) -> bool {
         self.0.now.load().needs_login()
     }
 
-    /// What connections from now on are secured with.
+    /// The TLS acceptor for new connections, if TLS is enabled.
     pub fn tls(&self) -> Option<TlsAcceptor> {
         self.0.now.load().keys.as_ref().map(|keys| keys.acceptor.clone())
     }
 
-    /// Who asks.
+    /// Authenticates a request by its `Authorization` header.
     async fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
         let now = self.0.now.load_full();
         let said = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
@@ -121,7 +119,7 @@ impl WebConfig {
     }
 }
 
-/// Lets a request in whose caller is known, and adds the headers that the file names to the answer.
+/// Middleware that authenticates the request and adds the configured response headers.
 pub async fn admit(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
     let mut response = if web.needs_login() && !OPEN.contains(&request.uri().path()) {
         match web.caller(request.headers()).await {
@@ -153,32 +151,29 @@ async fn require(role: Role, request: Request, next: Next) -> Response {
     }
 }
 
-/// For routes that read.
 pub async fn reads(request: Request, next: Next) -> Response {
     require(Role::Read, request, next).await
 }
 
-/// For routes that write.
 pub async fn writes(request: Request, next: Next) -> Response {
     require(Role::Write, request, next).await
 }
 
-/// For routes that read what they are asked for by GET, and change it otherwise.
+/// Requires the read role for GET, HEAD and OPTIONS, and the write role otherwise.
 pub async fn reads_or_writes(request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     require(if reads { Role::Read } else { Role::Write }, request, next).await
 }
 
-/// For routes of operators.
 pub async fn administers(request: Request, next: Next) -> Response {
     require(Role::Admin, request, next).await
 }
 
-/// For routes about the whole node.
+/// Rejects callers restricted to tenants, for routes that expose node-wide data.
 pub async fn sees_all(request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
         Some(caller) if !caller.tenants.is_empty() => {
-            let what = format!("{:?} may only ask about its tenants (web configuration file)", caller.name);
+            let what = format!("{:?} may only access its own tenants (web configuration file)", caller.name);
             ApiError::new(ErrorType::Forbidden, what).into_response()
         }
         _ => next.run(request).await,
@@ -186,14 +181,14 @@ pub async fn sees_all(request: Request, next: Next) -> Response {
 }
 
 impl Caller {
-    /// The tenant of a request that names `tenant`, or none.
+    /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
     pub fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
         match (&self.tenants[..], tenant) {
             ([], tenant) => Ok(tenant.unwrap_or_else(TenantId::anonymous)),
             ([only], None) => Ok(only.clone()),
             (known, tenant) => {
                 let tenant = tenant.unwrap_or_else(TenantId::anonymous);
-                let what = || format!("{:?} may not ask as tenant {tenant} (web configuration file)", self.name);
+                let what = || format!("{:?} may not access tenant {tenant} (web configuration file)", self.name);
                 let is_known = known.contains(&tenant);
                 if is_known { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, what())) }
             }

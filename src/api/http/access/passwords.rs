@@ -1,7 +1,7 @@
-//! Passwords of users, as bcrypt hashes.
+//! Verifies user passwords against bcrypt hashes.
 //!
-//! *Invariants:* checking a hash takes a tenth of a second of a core, so a password that was right is remembered, as a digest, and one
-//! is checked at a time. A user that does not exist takes as long as a wrong password.
+//! *Invariants:* a check costs about 100 ms of CPU time, so checks run one at a time and correct passwords are cached
+//! as digests. An unknown user takes as long to reject as a wrong password.
 
 use std::collections::HashSet;
 
@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
-/// Most passwords that are remembered; then all are checked again.
+/// The cache is cleared when it reaches this many passwords.
 const REMEMBERED: usize = 1000;
-/// A hash of no password, for users that do not exist.
+/// Checked for unknown users, to equalise timing.
 const NOBODY: &str = "$2b$10$7EqJtq98hPqEX7fNZaFWoO5rJfTjCjzYFCZ6pQhZpVOJ8VX1S1W6e";
 
-/// Passwords that were checked.
+/// Cache of verified passwords.
 pub(super) struct Passwords {
     right: Mutex<HashSet<[u8; 32]>>,
     checks: Semaphore,
@@ -29,7 +29,7 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    /// Whether a password is that of a user, whose hash is given if there is one.
+    /// Verifies a password. `hash` is `None` for an unknown user.
     pub(super) async fn are_right(&self, name: &str, password: String, hash: Option<String>) -> bool {
         let exists = hash.is_some();
         let hash = hash.unwrap_or_else(|| NOBODY.to_owned());

@@ -1,9 +1,9 @@
-//! The page as delimited messages `io.prometheus.client.MetricFamily`: the one form that carries native histograms.
+//! Federation as delimited `io.prometheus.client.MetricFamily` messages, the only format with native histograms.
 //!
-//! *Invariants:* a family is one message, so one family is in memory twice. A histogram keeps the sort of its counts,
-//! integers or floats; without a bucket it has an empty span, or readers would take it for a classic one.
+//! *Invariants:* a family is one message, so one family at a time is in memory twice. A histogram keeps its count type,
+//! integer or float. An empty native histogram gets an empty span, or clients would read it as a classic one.
 //!
-//! *Not here:* the text form (`api::http::federate`), exemplars and start times (the page has the newest sample only).
+//! *Not here:* the text format (`api::http::federate`), exemplars and start times (only the newest sample is exposed).
 
 use std::iter::Peekable;
 
@@ -19,7 +19,7 @@ use crate::promql::exec::column::Sample;
 use crate::proto::client::{self, Bucket, BucketSpan, LabelPair, Metric, MetricFamily, MetricType, Untyped};
 use crate::query::Newest;
 
-/// The page in the making.
+/// Incremental encoder for the protobuf format.
 pub(super) struct Families {
     rest: Peekable<std::vec::IntoIter<Newest>>,
     any_name: bool,
@@ -30,7 +30,7 @@ impl Families {
         Self { rest: samples.into_iter().peekable(), any_name }
     }
 
-    /// The next metrics of one name and type.
+    /// Collects the next run of metrics with the same name and type.
     fn family(&mut self) -> Option<MetricFamily> {
         while self.rest.next_if(|nameless| nameless.labels.metric().is_empty()).is_some() {}
         let first = self.rest.next()?;
@@ -81,7 +81,7 @@ fn type_of(sample: &Sample) -> MetricType {
     }
 }
 
-/// Exponential buckets.
+/// Converts a histogram with exponential buckets.
 fn native(h: &Histogram) -> client::Histogram {
     let mut out = client::Histogram {
         sample_sum: h.sum,
@@ -104,7 +104,7 @@ fn native(h: &Histogram) -> client::Histogram {
     out
 }
 
-/// Custom buckets as cumulative ones.
+/// Converts custom buckets to classic cumulative buckets.
 fn classic(h: &Histogram) -> client::Histogram {
     let filled = buckets(h);
     let mut filled = filled.iter().peekable();
@@ -115,7 +115,7 @@ fn classic(h: &Histogram) -> client::Histogram {
         while let Some(next) = filled.next_if(|b| b.upper <= bound) {
             below += next.count;
         }
-        // What lies above all bounds is known by the count alone.
+        // The `+Inf` bucket is the total count.
         let (cumulative_count, cumulative_count_float) = count(if bound.is_infinite() { h.count } else { below });
         bucket.push(Bucket { cumulative_count, cumulative_count_float, upper_bound: bound, exemplar: None });
     }
@@ -127,7 +127,7 @@ fn spans(spans: &[Span]) -> Vec<BucketSpan> {
     spans.iter().map(|s| BucketSpan { offset: s.offset, length: s.length }).collect()
 }
 
-/// Differences of neighbours, the first one from 0.
+/// Delta-encodes counts, starting from 0.
 fn deltas(counts: &[f64]) -> Vec<i64> {
     let mut before = 0;
     counts.iter().map(|count| *count as i64 - std::mem::replace(&mut before, *count as i64)).collect()

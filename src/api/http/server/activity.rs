@@ -1,44 +1,43 @@
-//! When a connection is closed because its client says or takes nothing.
+//! Timeouts for connections whose client stops sending or reading.
 //!
-//! *Invariants:* a request that is worked on never ends a connection: a query has its own time limit. An idle connection
-//! is closed sooner while there are many, so that new clients find a place.
+//! *Invariants:* a slow handler never closes a connection, because queries have their own timeout. Idle connections are
+//! closed sooner while many are open, to leave capacity for new clients.
 //!
-//! *Not here:* a client that takes its answer too slowly (`api::http::body`).
+//! *Not here:* clients that read a response too slowly (`api::http::body`).
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Longest wait for the head of a first request, or for the rest of one that has begun.
+/// Maximum wait for the first request head, or for the rest of a partly received one.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait for a further request: longer than clients keep connections that they do not use.
+/// Maximum wait for the next request; longer than clients keep idle connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The same while there are many connections.
+/// Idle timeout while many connections are open.
 const CROWDED_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time in which a client sends no byte of a body that is waited for.
+/// Maximum wait for the next byte of a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time in which a client takes no byte of an answer.
+/// Maximum wait for the client to read the next byte of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What moves on one connection. Times are milliseconds since it was opened, 0 for none.
+/// I/O progress of one connection. Times are milliseconds since it was opened; 0 means unset.
 #[derive(Debug)]
 pub struct Activity {
     opened: Instant,
-    /// Requests that are not answered to the end.
+    /// Number of requests in flight.
     requests: AtomicUsize,
-    /// When a byte was read, or a request ended, last.
+    /// Time of the last read or finished request.
     active: AtomicU64,
-    /// Since when the head of a request is not complete.
+    /// Start of the wait for a complete request head.
     head: AtomicU64,
-    /// Since when nothing came of a body that is waited for.
+    /// Start of the wait for more of the request body.
     body: AtomicU64,
-    /// Since when the client takes nothing.
+    /// Time at which writes began to block.
     blocked: AtomicU64,
 }
 
 impl Activity {
-    /// A connection that was opened now.
     pub fn new() -> Self {
         let [active, head, body, blocked] = [0, 1, 0, 0].map(AtomicU64::new);
         Self { opened: Instant::now(), requests: AtomicUsize::new(0), active, head, body, blocked }
@@ -48,20 +47,20 @@ impl Activity {
         (self.opened.elapsed().as_millis() as u64).max(1)
     }
 
-    /// Bytes were read; `awaits_head` if they end inside of a head.
+    /// Records a read; `awaits_head` is true if it ended inside a request head.
     pub fn read(&self, awaits_head: bool) {
         self.active.store(self.now(), Ordering::Relaxed);
         self.body.store(0, Ordering::Relaxed);
-        // Bytes that trickle in do not give a head more time.
+        // Trickling bytes do not extend the head timeout.
         self.mark(&self.head, awaits_head);
     }
 
-    /// A body is waited for, and nothing of it is there.
+    /// Records that reading the request body would block.
     pub fn awaits_body(&self) {
         self.mark(&self.body, true);
     }
 
-    /// Keeps since when something lasts.
+    /// Sets `since` when a condition starts, and clears it when the condition ends.
     fn mark(&self, since: &AtomicU64, lasts: bool) {
         match (lasts, since.load(Ordering::Relaxed)) {
             (true, 0) => since.store(self.now(), Ordering::Relaxed),
@@ -70,23 +69,23 @@ impl Activity {
         }
     }
 
-    /// The client took bytes, or none although there are some.
+    /// Records whether a write made progress or blocked.
     pub fn wrote(&self, took: bool) {
         self.mark(&self.blocked, !took);
     }
 
-    /// A request begins.
+    /// Records the start of a request.
     pub fn begin(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A request was answered.
+    /// Records the end of a response.
     pub fn end(&self) {
         self.active.store(self.now(), Ordering::Relaxed);
         self.requests.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Why the connection is to be closed now, if it is.
+    /// Returns the reason to close the connection now, if any.
     pub fn complaint(&self, crowded: bool) -> Option<&'static str> {
         let now = self.now();
         let longer = |since: &AtomicU64, timeout: Duration| {
@@ -95,17 +94,17 @@ impl Activity {
         };
         let idle = if crowded { CROWDED_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
         if longer(&self.blocked, WRITE_TIMEOUT) {
-            return Some("the client takes nothing of its answer");
+            return Some("timed out writing the response");
         }
         if longer(&self.body, BODY_TIMEOUT) {
-            return Some("the client sends nothing of its request body");
+            return Some("timed out reading the request body");
         }
         if self.requests.load(Ordering::Relaxed) > 0 {
             return None;
         }
         match () {
-            () if longer(&self.head, HEAD_TIMEOUT) => Some("no complete request head came in time"),
-            () if longer(&self.active, idle) => Some("no further request came"),
+            () if longer(&self.head, HEAD_TIMEOUT) => Some("timed out reading the request head"),
+            () if longer(&self.active, idle) => Some("idle timeout"),
             () => None,
         }
     }
@@ -138,7 +137,7 @@ mod tests {
         one.read(false);
         one.begin();
         advance(SECOND * 3600).await;
-        assert_eq!(one.complaint(true), None, "it is worked on");
+        assert_eq!(one.complaint(true), None, "a request is in flight");
         one.end();
         advance(SECOND * 6).await;
         assert_eq!((one.complaint(false), one.complaint(true).is_some()), (None, true));

@@ -1,30 +1,30 @@
-//! Where the requests of an HTTP/1.1 connection begin and end, and query strings that its parser refuses.
+//! Tracks HTTP/1.1 request boundaries, to extract query strings that hyper would reject.
 //!
-//! hyper refuses request targets from 64 KiB on. Grafana writes the values of a variable into the query string of a GET
-//! request, and 3,000 pods take more than that. Nor does it take quotes and comparison signs as they stand, which Prometheus does
-//! and everybody types. So such a query string is cut out of the request line before hyper reads it, and given to the handler
-//! beside the request.
+//! hyper rejects request targets of 64 KiB or more. Grafana puts a variable's values into the query string of a GET
+//! request, and 3,000 pods exceed that. hyper also rejects unescaped quotes and angle brackets, which Prometheus
+//! accepts and users type. Such a query string is cut out of the request line before hyper reads it, and passed to the
+//! handler separately.
 //!
-//! *Invariants:* bytes pass unchanged and in order, but for a query string that was cut out. Bodies are counted, never
-//! kept. After anything that is no HTTP/1.1 request the rest of the connection passes as it is, and hyper judges it.
+//! *Invariants:* apart from extracted query strings, bytes pass through unchanged and in order. Bodies are counted,
+//! never buffered. After anything that is not an HTTP/1.1 request, the rest of the connection is left to hyper.
 //!
 //! *Not here:* reading and writing (`server::stream`), parameters (`api::http::params`).
 
 use std::borrow::Cow;
 use std::mem::take;
 
-/// Longest request target that hyper is given.
+/// Maximum request target passed to hyper.
 const TARGET_BYTES: usize = 60_000;
-/// Longest head of a request with a long query string: a form of a POST request may be longer.
+/// Maximum request head, including a long query string. A POST form may be larger.
 const HEAD_BYTES: usize = (1 << 20) + TARGET_BYTES;
-/// Most headers that hyper reads.
+/// hyper's limit on the number of headers.
 const HEADERS: usize = 100;
 
-/// Follows the requests of a connection.
+/// Tracks the request boundaries of one connection.
 #[derive(Debug, Default)]
 pub struct Framing {
     part: Part,
-    /// Heads that were passed on.
+    /// Number of request heads forwarded.
     requests: u64,
 }
 
@@ -33,13 +33,13 @@ pub struct Framing {
 enum Part {
     /// The head of a request.
     Head(Head),
-    /// A body, or a chunk of one with the line end behind it, of which this many bytes are missing.
+    /// A body, or a chunk with its trailing line break, with `missing` bytes still to come.
     Body { missing: u64, chunked: bool },
     /// The line before a chunk; its size so far, and whether the size has ended.
     ChunkSize { size: u64, ended: bool },
     /// Lines after the last chunk; whether the current one is empty so far.
     Trailers { empty: bool },
-    /// Another protocol, or none.
+    /// Another protocol or invalid input, passed through.
     Other,
 }
 
@@ -49,19 +49,19 @@ impl Default for Part {
     }
 }
 
-/// A head that is not complete.
+/// A partly received request head.
 #[derive(Debug, Default)]
 struct Head {
-    /// What was read and not passed on.
+    /// Bytes read but not yet forwarded.
     seen: Vec<u8>,
-    /// Bytes of its last line so far.
+    /// Length of the current line so far.
     line: usize,
-    /// Whether a line before had any. Empty lines before a request are passed over, as hyper does.
+    /// Whether a non-empty line was seen. Empty lines before a request are skipped, as in hyper.
     begun: bool,
 }
 
 impl Head {
-    /// How many bytes of `rest` belong to the head, up to an empty line; `None` if all do and more will.
+    /// Returns the offset in `rest` after the empty line that ends the head; `None` if the head is still incomplete.
     fn end(&mut self, rest: &[u8]) -> Option<usize> {
         let mut at = 0;
         loop {
@@ -89,7 +89,7 @@ pub struct CutQuery {
 }
 
 impl Framing {
-    /// Whether part of a head was read, or nothing at all yet.
+    /// Whether a request head is incomplete, or no request has arrived yet.
     pub fn awaits_head(&self) -> bool {
         match &self.part {
             Part::Head(head) => !head.seen.is_empty() || self.requests == 0,
@@ -102,7 +102,7 @@ impl Framing {
         !matches!(self.part, Part::Head(_) | Part::Other)
     }
 
-    /// Bytes that were read and not passed on.
+    /// Bytes read but not yet forwarded.
     pub fn held_bytes(&self) -> usize {
         match &self.part {
             Part::Head(head) => head.seen.len(),
@@ -110,7 +110,7 @@ impl Framing {
         }
     }
 
-    /// The bytes to pass on in place of those that were read; borrowed if they are the same.
+    /// Processes `read` and returns the bytes to forward, borrowed if unchanged.
     pub fn pass<'a>(&mut self, read: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
         let mut changed: Option<Vec<u8>> = None;
         let mut rest = read;
@@ -135,7 +135,7 @@ impl Framing {
         changed.map_or(Cow::Borrowed(read), Cow::Owned)
     }
 
-    /// Reads on in a head; how many bytes were taken, and those to pass on.
+    /// Continues parsing a head. Returns the number of bytes consumed and the bytes to forward.
     fn head<'a>(&mut self, mut head: Head, rest: &'a [u8], cut: &mut Vec<CutQuery>) -> (usize, Cow<'a, [u8]>) {
         let Some(end) = head.end(rest) else {
             head.seen.extend_from_slice(rest);
@@ -167,13 +167,13 @@ impl Framing {
         let query = target.split_once('?').filter(|(_, query)| is_refused(query));
         let Some((path, query)) = query else { return (end, head) };
         cut.push(CutQuery { request: number, query: query.as_bytes().to_vec() });
-        // The target is a part of the head.
+        // `target` is a subslice of `head`.
         let at = target.as_ptr().addr() - head.as_ptr().addr();
         let shorter = [&head[..at + path.len()], &head[at + target.len()..]].concat();
         (end, Cow::Owned(shorter))
     }
 
-    /// Reads on behind a head; how many bytes belong there.
+    /// Continues through a body and returns the number of bytes consumed.
     fn body(&mut self, rest: &[u8]) -> usize {
         match &mut self.part {
             Part::Head(_) => 0,
@@ -233,7 +233,7 @@ fn after_head(headers: &[httparse::Header<'_>]) -> Part {
 mod tests {
     use super::*;
 
-    /// What hyper reads of a connection whose bytes arrive in pieces of `size`, and the query strings cut out.
+    /// Feeds `sent` in chunks of `size`; returns the forwarded bytes and the extracted query strings.
     fn passed(sent: &[u8], size: usize) -> (Vec<u8>, Vec<CutQuery>, Framing) {
         let (mut framing, mut cut, mut out) = (Framing::default(), Vec::new(), Vec::new());
         for piece in sent.chunks(size) {

@@ -1,7 +1,16 @@
-//! HTTP connections: accepts them within bounds, serves requests on them, closes those that are of no use.
+//! The HTTP server: accepts connections up to a limit, serves their requests, and closes idle or stalled ones.
 //!
-//! *Invariants:* connections leave a quarter of the descriptors that the process may open, and [`RESERVED`] at least, to the
-//! log, the cache and other nodes. Running out of descriptors ends nothing: it is logged, and accepting goes on.
+//! *Terms:*
+//! - *head*: the request line and headers (unrelated to a shard's head).
+//! - *crowded*: at least half of the allowed connections are open.
+//!
+//! *Flow:*
+//! 1. Accept a connection, or respond with 503 at the limit.
+//! 2. Complete the TLS handshake, if configured.
+//! 3. Serve requests with hyper, and check the connection's timeouts periodically.
+//!
+//! *Invariants:* a quarter of the process's file descriptors, and at least [`RESERVED_DESCRIPTORS`], are left for the
+//! log, the cache and other nodes. Running out of descriptors is logged, and the server keeps accepting.
 //!
 //! *Not here:* routes (`api::http::router`), how long a query may take (`query`).
 
@@ -42,35 +51,34 @@ use activity::Activity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
 
-/// Descriptors that are never taken by connections, as far as there are twice as many. The cache on disk alone has 256 files.
+/// File descriptors withheld from connections, capped at half the limit. The disk cache alone has 256 files.
 const RESERVED: u64 = 512;
-/// From this share of the most connections on, idle ones are closed soon.
+/// Fraction of the connection limit at which the short idle timeout applies.
 const CROWDED_SHARE: (usize, usize) = (1, 2);
-/// How often it is decided whether a connection stays open.
+/// How often a connection's timeouts are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Wait before accepting again when that failed.
+/// Delay after a failed `accept`.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a refusal is logged at most.
+/// Minimum interval between warnings about rejected or failed connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Said to a client for whom there is no connection left.
+/// Response sent at the connection limit.
 const NO_PLACE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 5\r\nConnection: close\r\n\
     Content-Type: text/plain\r\nContent-Length: 26\r\n\r\ntoo many open connections\n";
 
-/// Said to a client that speaks plain text where there is TLS, in the words of Go's server.
+/// Response to plain HTTP on a TLS port, worded as in Go's server.
 const PLAIN_TEXT: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
-/// How long it may take until a connection is secured.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The query string of a request that was too long for the request line.
+/// A query string that `framing` cut out of the request line.
 #[derive(Debug, Clone)]
 pub struct LongQuery(pub Bytes);
 
-/// Where a request came from: a client, or a proxy before it.
+/// The peer address of a request: the client or a proxy.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientAddress(pub IpAddr);
 
-/// Serves `routes` on `listener` until `stop`, to those whom `web` lets in; then until the last request is answered.
+/// Serves `routes` on `listener` with the TLS and authentication of `web`. After `stop`, waits for requests in flight.
 pub async fn serve(
     listener: TcpListener,
     routes: Router,
@@ -92,14 +100,14 @@ pub async fn serve(
         };
         match accepted {
             Ok((socket, _)) if server.open.load(Ordering::Relaxed) >= server.most => {
-                complaints.log(|| format!("refused a connection: {most} are open, {descriptors} files may be"));
+                complaints.log(|| format!("refused a connection: {most} are open, file limit is {descriptors}"));
                 refuse(socket).await;
             }
             Ok((socket, client)) => {
                 let client = ClientAddress(client.ip());
                 connections.spawn(Arc::clone(&server).connection(socket, client, closed.clone()));
             }
-            // It is gone already.
+            // The client has already disconnected.
             Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
             Err(e) => {
                 complaints.log(|| format!("cannot accept connections, trying again: {e}"));
@@ -108,7 +116,7 @@ pub async fn serve(
         }
     }
     drop(listener);
-    // Every connection has a receiver, or none is left.
+    // Sending fails only if no connection is left.
     let _ = closing.send(true);
     connections.close();
     connections.wait().await;
@@ -119,7 +127,7 @@ fn most_connections(descriptors: u64) -> u64 {
     descriptors - (descriptors / 4).max(RESERVED).min(descriptors / 2)
 }
 
-/// Logs what happens again and again, now and then.
+/// Rate-limits a recurring warning.
 #[derive(Default)]
 struct Complaints(Option<tokio::time::Instant>);
 
@@ -132,43 +140,42 @@ impl Complaints {
     }
 }
 
-/// A connection that is secured; a client that speaks plain text is told so.
+/// Performs the TLS handshake. A client that sends plain HTTP gets an error response.
 async fn secured(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first[0].is_ascii_uppercase() {
         socket.write_all(PLAIN_TEXT).await?;
         socket.shutdown().await?;
-        return Err(io::Error::other("it speaks plain text"));
+        return Err(io::Error::other("the client sent plain HTTP"));
     }
     tls.accept(socket).await
 }
 
 async fn refuse(mut socket: TcpStream) {
-    // The socket of a client that has just come takes that much at once. The client may be gone, which is as well.
+    // Best effort: the response fits in a new socket's send buffer, and the client may already be gone.
     let _ = socket.write_all(NO_PLACE).now_or_never();
 }
 
 struct Server {
     routes: Router,
     web: WebConfig,
-    /// Most connections at once.
     most: usize,
     open: AtomicUsize,
-    /// Bytes of unfinished heads.
+    /// Bytes of incomplete request heads across all connections.
     held: Arc<AtomicUsize>,
 }
 
 impl Server {
     async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, closing: watch::Receiver<bool>) {
         let _open = Place::take(&self.open);
-        // Answers are written whole: waiting for more would only delay them.
+        // Responses are written in full, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
         let Some(tls) = self.web.tls() else { return self.talk(socket, client, closing).await };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, secured(tls, socket)).await {
             Ok(Ok(socket)) => self.talk(socket, client, closing).await,
-            Ok(Err(e)) => tracing::debug!(error = %e, "no TLS with a client"),
-            Err(_) => tracing::debug!("no TLS with a client: it took too long"),
+            Ok(Err(e)) => tracing::debug!(error = %e, "TLS handshake failed"),
+            Err(_) => tracing::debug!("TLS handshake timed out"),
         }
     }
 
@@ -216,7 +223,7 @@ impl Server {
     }
 }
 
-/// One of the open connections.
+/// Counts a connection as open until dropped.
 struct Place<'a>(&'a AtomicUsize);
 
 impl<'a> Place<'a> {
@@ -232,7 +239,7 @@ impl Drop for Place<'_> {
     }
 }
 
-/// The requests of one connection.
+/// Dispatches the requests of one connection.
 struct Requests {
     routes: Router,
     client: ClientAddress,
@@ -263,7 +270,7 @@ impl Requests {
     }
 }
 
-/// A request that is not answered to the end.
+/// Counts a request as in flight until dropped.
 struct Working(Arc<Activity>);
 
 impl Working {
@@ -279,7 +286,7 @@ impl Drop for Working {
     }
 }
 
-/// The body of an answer; the request is worked on until it is sent or dropped.
+/// A response body that keeps its request in flight until it is sent or dropped.
 struct AnswerBody {
     body: Body,
     _working: Working,

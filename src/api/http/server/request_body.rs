@@ -1,9 +1,9 @@
-//! The body of a request, which is read to its end even if the request is answered without it.
+//! A request body that is drained even if the handler responds without reading it.
 //!
-//! *Invariants:* a client that sends its whole body before it reads gets the answer: closing a connection while bytes come takes the
-//! answer away, and the sender tries again what can never succeed.
+//! *Invariants:* a client that sends its whole body before reading still receives the response. Closing a connection
+//! with unread data would discard the response, and the sender would retry a request that can never succeed.
 //!
-//! *Not here:* how long a body may be (`api::http::write`, and the routes' own limits).
+//! *Not here:* body size limits (`api::http::write`, and the routes' own limits).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,20 +14,18 @@ use axum::http::{HeaderMap, header};
 use futures::future::poll_fn;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 
-/// How much of a body is read that nobody wants, bytes, and for how long.
+/// Size and time limits for draining an unread body.
 const UNWANTED_BYTES: usize = 256 << 20;
 const UNWANTED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The body of a request.
 pub struct RequestBody {
-    /// None once it is dropped.
+    /// `None` only during drop.
     body: Option<Incoming>,
-    /// The client sends it only if it is wanted.
+    /// The client sent `Expect`, and transmits the body only on request.
     is_offered: bool,
 }
 
 impl RequestBody {
-    /// The body of a request with these headers.
     pub fn new(headers: &HeaderMap, body: Incoming) -> Self {
         Self { body: Some(body), is_offered: headers.contains_key(header::EXPECT) }
     }
@@ -59,7 +57,7 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads a body until its end, an error, or too much of it.
+/// Discards a body up to its end, an error or the size limit.
 async fn read_away(mut body: Incoming) {
     let mut left = UNWANTED_BYTES;
     while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {

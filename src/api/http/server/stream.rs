@@ -1,6 +1,6 @@
-//! The socket of an HTTP connection: counts what moves, cuts out long query strings.
+//! Socket wrapper that records I/O activity and extracts long query strings.
 //!
-//! *Invariants:* bytes of heads that are held back are bounded over all connections ([`HELD_BYTES`]).
+//! *Invariants:* buffered request heads are limited across all connections ([`MAX_BUFFERED_BYTES`]).
 //!
 //! *Not here:* which connections are closed (`server::activity`), where requests begin (`server::framing`).
 
@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::activity::Activity;
 use super::framing::{CutQuery, Framing};
 
-/// Most bytes of unfinished heads that all connections hold together.
+/// Maximum total size of incomplete request heads across all connections.
 const HELD_BYTES: usize = 64 << 20;
 
 /// Query strings that were cut out of the requests of one connection, in order.
@@ -28,21 +28,21 @@ pub type CutQueries = Arc<Mutex<VecDeque<CutQuery>>>;
 pub struct HttpStream<S> {
     socket: S,
     framing: Framing,
-    /// Bytes for hyper that had no room in its buffer, and how many of them it has read.
+    /// Bytes not yet delivered to hyper, and the read offset into them.
     waiting: (Vec<u8>, usize),
     queries: CutQueries,
     activity: Arc<Activity>,
     held: Held,
 }
 
-/// This connection's share of the bytes held by all.
+/// This connection's share of the total buffered bytes.
 struct Held {
     bytes: usize,
     of_all: Arc<AtomicUsize>,
 }
 
 impl Held {
-    /// Changes the share; whether all shares together are within bounds.
+    /// Updates the share. Returns `false` if it grew while the total was at the limit.
     fn set(&mut self, bytes: usize) -> bool {
         let before = self.of_all.fetch_add(bytes, Ordering::Relaxed);
         self.of_all.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -59,13 +59,13 @@ impl Drop for Held {
 }
 
 impl<S> HttpStream<S> {
-    /// `held` counts the bytes that all connections hold back.
+    /// `held` counts the bytes buffered by all connections.
     pub fn new(socket: S, queries: CutQueries, activity: Arc<Activity>, held: Arc<AtomicUsize>) -> Self {
         let held = Held { bytes: 0, of_all: held };
         Self { socket, framing: Framing::default(), waiting: (Vec::new(), 0), queries, activity, held }
     }
 
-    /// Gives hyper what is waiting; whether there was anything.
+    /// Copies pending bytes into `buffer`, and returns whether there were any.
     fn give(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
         let (bytes, read) = &mut self.waiting;
         let rest = &bytes[*read..];
@@ -113,7 +113,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
                 buffer.set_filled(before);
                 this.waiting = (bytes, 0);
                 if !this.give(buffer) {
-                    // The head is not complete: nothing to read means the end of the connection to hyper.
+                    // The head is incomplete. Keep reading: hyper would treat an empty read as EOF.
                     continue;
                 }
             }
