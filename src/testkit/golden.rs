@@ -1,11 +1,11 @@
-//! Bytes that released nodes have written, kept as files: logs, snapshots and messages of theirs are read forever.
+//! Golden files: bytes written by released versions, whose logs, snapshots and messages must stay readable.
 //!
-//! *Invariants:* a file that exists is never changed by a test. A format that changes gets a new version and a new file
-//! beside the old one.
+//! *Invariants:* a test never changes an existing file. A changed format gets a new version and a new file beside the
+//! old one.
 
 use std::path::PathBuf;
 
-/// Several things in one file: each after its length, 4 bytes.
+/// Like [`golden`], for several records in one file, each prefixed with its 4-byte length.
 pub fn golden_list(name: &str, now: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
     let mut all = Vec::new();
     for one in now.iter().map(AsRef::as_ref) {
@@ -20,15 +20,15 @@ pub fn golden_list(name: &str, now: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
     found
 }
 
-/// The bytes kept as `name` in `tests/golden`. `now` are those that this code writes for the same thing: they must be equal.
-/// `METROLITH_GOLDEN=write` keeps them if nothing is kept yet.
+/// Returns the file `name` in `tests/golden` and asserts that it equals `current`, the output of the current code.
+/// `METROLITH_GOLDEN=write` creates a missing file.
 pub fn golden(name: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if !path.exists() && std::env::var("METROLITH_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(&path, now).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     }
     let kept =
-        std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; METROLITH_GOLDEN=write makes it", path.display()));
-    assert!(kept == now, "{name} is written differently now: nodes of the release before cannot read it");
+        std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; METROLITH_GOLDEN=write creates it", path.display()));
+    assert!(kept == now, "the encoding of {name} has changed: the previous release cannot read it");
     kept
 }

@@ -1,5 +1,14 @@
-//! What tests share: builders, sources in memory and over a head and blocks, the PromQL script runner, the reference
-//! evaluator, the simulator of a cluster.
+//! Shared test support: golden files, query sources, the PromQL script runner, a reference evaluator and a simulator.
+//!
+//! *Terms:*
+//! - *script*: a `.test` file in the format of Prometheus' `promqltest`.
+//! - *reference evaluator*: a slow, simple PromQL implementation used as an oracle.
+//! - *seed*: the number that determines every random choice of a simulation.
+//!
+//! *Flow:*
+//! - `script` runs scripts against the engine or `reference`, over memory or a `stored_source`.
+//! - `sim` runs a cluster under faults and checks invariants.
+//! - `golden` compares encodings with those of released versions.
 
 pub mod golden;
 pub mod reference;
@@ -9,9 +18,8 @@ pub mod stored_source;
 
 use std::path::PathBuf;
 
-/// The directory of corpora and recorded data that are not part of the project: `METROLITH_SHARED`, by default
-/// `../shared`. `None` (with one line of output) where there is none, so that a test that needs it passes; on CI
-/// (`CI=true`) its absence is a failure.
+/// Returns the directory of external corpora and recorded data: `METROLITH_SHARED`, by default `../shared`. If it is
+/// missing, prints one line and returns `None` so that the caller can skip its test; on CI (`CI=true`), panics instead.
 pub fn shared() -> Option<PathBuf> {
     let dir = PathBuf::from(std::env::var_os("METROLITH_SHARED").unwrap_or_else(|| "../shared".into()));
     if dir.is_dir() {

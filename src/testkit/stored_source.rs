@@ -1,7 +1,7 @@
-//! Samples in a real head and in real blocks, as a source of queries.
+//! A query source backed by a real head and real blocks.
 //!
-//! *Invariants:* what is flushed goes the way of a flush: window closed, block written, read back from its Parquet files,
-//! window dropped. Pieces are put together by the code that queries of a node use.
+//! *Invariants:* samples take the real flush path: close the window, write the block, reopen its Parquet files, drop
+//! the window. Results are merged by the same code as a node's queries.
 //!
 //! *Not here:* the log, several shards, the catalog (`tests/e2e_node.rs`).
 
@@ -48,7 +48,6 @@ struct Row {
     point: Point,
 }
 
-/// A head and blocks.
 pub struct StoredSource {
     kept: Kept,
     tenant: TenantId,
@@ -61,7 +60,6 @@ pub struct StoredSource {
 }
 
 impl StoredSource {
-    /// Nothing stored.
     pub fn new(kept: Kept) -> Self {
         Self {
             kept,

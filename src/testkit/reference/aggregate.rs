@@ -1,9 +1,9 @@
-//! Aggregations: series of one group become one.
+//! Aggregations that reduce each group to one series.
 //!
-//! *Invariants:* groups come in the order of their first series, members of a group are added in the order of series. A
-//! group's name is to be removed if that of one of its members is.
+//! *Invariants:* groups are ordered by their first series, and members are added in series order. A group's name is
+//! marked for removal if any member's is.
 //!
-//! *Not here:* aggregations that choose among series (`ranking`).
+//! *Not here:* aggregations that select series (`ranking`).
 
 use super::apart::Apart;
 use super::evaluator::Evaluator;
@@ -22,7 +22,7 @@ pub(super) fn group_labels(aggregate: &Aggregate, labels: &Labels) -> Labels {
     labels.to_builder().retain(keep).build()
 }
 
-/// Groups and, in the order of series, their members.
+/// Returns each group with its members in series order.
 pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [Series]) -> Vec<(Labels, Vec<&'s Series>)> {
     let mut out: Vec<(Labels, Vec<&Series>)> = Vec::new();
     for s in series {
@@ -38,14 +38,14 @@ pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [Series]) -> Vec<(La
 /// The samples of a group at one step.
 struct Members<'s> {
     floats: Vec<f64>,
-    /// With the metric each belongs to.
+    /// Histograms with their metric names.
     histograms: Vec<(&'s str, &'s Histogram)>,
-    /// How many floats come before each of them.
+    /// For each histogram, the number of floats that precede it.
     floats_before: Vec<usize>,
 }
 
 impl Members<'_> {
-    /// Whether floats and histograms are found to be mixed: nothing behind buckets that do not fit is looked at.
+    /// Whether the group mixes floats and histograms. Samples after the first incompatible bucket layout are ignored.
     fn mixed(&self) -> bool {
         let Some((_, first)) = self.histograms.first() else { return false };
         let misfit = self.histograms.iter().position(|(_, h)| h.is_custom() != first.is_custom());
@@ -53,19 +53,19 @@ impl Members<'_> {
     }
 }
 
-/// Where native histograms are added up.
+/// The context in which native histograms are summed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Summed {
-    /// In a group of an aggregation.
+    /// A group of an aggregation.
     Group,
-    /// In a group with floats, of which nothing will come.
+    /// A group that also contains floats, and so yields no result.
     MixedGroup,
-    /// Over time.
+    /// The window of an `*_over_time` function.
     Window,
 }
 
 impl Evaluator<'_> {
-    /// An aggregation on each step.
+    /// Evaluates an aggregation at each step.
     pub fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let ast = self.ast;
         let Expr::Aggregate(aggregate) = ast.expr(id) else { return Err(Error::query("BUG: not an aggregation")) };
@@ -77,7 +77,7 @@ impl Evaluator<'_> {
         let mut out = Vec::new();
         for (labels, mut members) in groups(aggregate, &input) {
             if matches!(aggregate.op, AggregateOp::Sum | AggregateOp::Avg) {
-                // Sums are taken in this order, so that nothing below them changes their last bit.
+                // Sum in label order, so that the operand's order cannot affect rounding.
                 members.sort_by(|a, b| a.labels.cmp(&b.labels));
             }
             let mut samples = Samples::new();
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
             AggregateOp::Count => return Some(Sample::Float(count as f64)),
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
-                // In the order of the series: behind floats histograms are not added, and buckets that do not fit end all.
+                // Series order matters: histograms after a float are not added, and incompatible buckets end the sum.
                 let of = if present.mixed() { Summed::MixedGroup } else { Summed::Group };
                 let behind_floats = present.floats_before[0] > 0;
                 let sum = (!behind_floats)
@@ -134,7 +134,7 @@ impl Evaluator<'_> {
         (!floats.is_empty()).then(|| Sample::Float(float_aggregate(op, floats)))
     }
 
-    /// The sum or average of native histograms, with what is to be said about it; `None` where they do not go together.
+    /// Sums or averages native histograms and records annotations. Returns `None` if they are incompatible.
     pub fn sum_of_histograms(
         &mut self,
         histograms: &[(&str, &Histogram)],
@@ -191,7 +191,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Moves a mean by its `count`-th histogram.
+/// Updates a running mean with its `count`-th histogram.
 fn add_to_mean(
     mean: &mut Apart,
     h: &Histogram,
@@ -203,7 +203,7 @@ fn add_to_mean(
     mean.add(&part.whole(), 1.0)
 }
 
-/// An aggregation of floats, of which there is one at least.
+/// Aggregates a non-empty list of floats.
 fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
     // Any number replaces NaN.
     let extreme = |better: fn(f64, f64) -> bool| {
@@ -219,7 +219,7 @@ fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
     }
 }
 
-/// The variance by Welford; other than over time without compensation.
+/// Welford's variance. Unlike `stdvar_over_time`, it uses no compensated summation.
 fn variance(values: &[f64]) -> f64 {
     let (mut mean, mut squares) = (values[0], if values[0].is_finite() { 0.0 } else { f64::NAN });
     for (i, v) in values.iter().enumerate().skip(1) {

@@ -1,10 +1,10 @@
-//! A native histogram taken apart, to be added to and subtracted from.
+//! A native histogram unpacked into bucket maps, for addition and subtraction.
 //!
-//! *Invariants:* every count is a [`Sum`], so that long sums lose no low bits and short ones are what plain addition
-//! gives. Exponential histograms meet at the coarser schema and at the wider zero bucket, custom ones at the bounds both
-//! have.
+//! *Invariants:* every count is a [`Sum`], so long sums lose no low bits and short ones equal plain addition.
+//! Exponential histograms are combined at the coarser schema and the wider zero bucket, custom ones at their common
+//! bounds.
 //!
-//! *Not here:* what is said about it (`notes`), quantiles (`native`).
+//! *Not here:* annotation texts (`notes`), quantiles (`native`).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,6 @@ use crate::model::{Histogram, ResetHint, Span};
 /// Counts by bucket index.
 type Cells = BTreeMap<i32, Sum>;
 
-/// A histogram taken apart.
 #[derive(Debug, Clone)]
 pub(super) struct Apart {
     pub hint: ResetHint,
@@ -29,16 +28,16 @@ pub(super) struct Apart {
     negative: Cells,
 }
 
-/// What was noticed when two histograms were put together.
+/// Mismatches found while combining two histograms.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Noticed {
-    /// One is known to begin anew, the other known not to.
+    /// One reset hint is `Reset` and the other `NotReset`.
     pub hints_clash: bool,
-    /// Custom bounds differed.
+    /// The custom bounds differed and were reduced to the common ones.
     pub bounds_reconciled: bool,
 }
 
-/// One has exponential buckets, the other custom ones.
+/// One histogram has exponential buckets and the other custom buckets.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Incompatible;
 
@@ -57,7 +56,7 @@ impl Apart {
         }
     }
 
-    /// The histogram put together again, without empty buckets.
+    /// Packs the buckets into a histogram, omitting empty ones.
     pub fn whole(&self) -> Histogram {
         let (positive_spans, positive) = spans(&self.positive);
         let (negative_spans, negative) = spans(&self.negative);
@@ -114,7 +113,7 @@ impl Apart {
         Ok(noticed)
     }
 
-    /// What is known of resets of two histograms together; `true` when they contradict each other.
+    /// Merges `other` into this reset hint. Returns `true` if the two conflict.
     fn meet_hint(&mut self, other: ResetHint) -> bool {
         use ResetHint as R;
         let (hint, clash) = match (self.hint, other) {
@@ -127,14 +126,14 @@ impl Apart {
         clash
     }
 
-    /// Multiplies everything; a negative factor makes it a gauge.
+    /// Applies `f` to every count and to the sum.
     pub fn scale(&mut self, f: impl Fn(f64) -> f64) {
         let apply = |cell: &mut Sum| *cell = Sum { value: f(cell.value), lost: f(cell.lost) };
         [&mut self.zero, &mut self.count, &mut self.sum].into_iter().for_each(apply);
         self.positive.values_mut().chain(self.negative.values_mut()).for_each(apply);
     }
 
-    /// Whether anything exceeds the range of floats.
+    /// Whether any count or the sum is infinite.
     pub fn overflows(&self) -> bool {
         let buckets = self.positive.values().chain(self.negative.values());
         [&self.zero, &self.count, &self.sum].into_iter().chain(buckets).any(|c| c.value.is_infinite())
@@ -152,7 +151,7 @@ impl Apart {
         self.schema -= by;
     }
 
-    /// Keeps only some of the custom bounds.
+    /// Merges custom buckets so that only `bounds` remain.
     fn narrow(&mut self, bounds: &[f64]) {
         for (i, cell) in std::mem::take(&mut self.positive) {
             let upper = self.bounds.get(i as usize).copied().unwrap_or(f64::INFINITY);
@@ -163,7 +162,7 @@ impl Apart {
         self.bounds = bounds.to_vec();
     }
 
-    /// The least zero threshold from `threshold` on that no bucket with observations lies across.
+    /// Returns the smallest zero threshold at or above `threshold` that splits no populated bucket.
     fn clear_threshold(&self, threshold: f64) -> f64 {
         let mut clear = threshold;
         loop {
@@ -179,7 +178,7 @@ impl Apart {
         }
     }
 
-    /// Widens the zero bucket, which takes in the buckets below its new threshold.
+    /// Widens the zero bucket, absorbing the buckets below the new threshold.
     fn widen_zero(&mut self, threshold: f64) {
         if threshold <= self.zero_threshold {
             return;
@@ -197,12 +196,12 @@ impl Apart {
     }
 }
 
-/// Whether a counter began anew between `before` and `h`.
+/// Whether a counter reset occurred between `before` and `h`.
 pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => return true,
         ResetHint::NotReset => return false,
-        // A gauge should not be here; if it is, its counts are looked at.
+        // Gauges are not expected here; fall back to comparing counts.
         ResetHint::Unknown | ResetHint::Gauge => {}
     }
     if h.count < before.count || h.is_custom() != before.is_custom() {
@@ -226,12 +225,12 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
         || shrank(&now.negative, &then.negative)
 }
 
-/// Whether any bucket has become smaller, or is gone although there was something in it.
+/// Whether any bucket has decreased, or a populated bucket has disappeared.
 fn shrank(now: &Cells, then: &Cells) -> bool {
     then.iter().any(|(i, cell)| now.get(i).map_or(cell.total() != 0.0, |now| now.total() < cell.total()))
 }
 
-/// The total; what was never added to keeps the sign of its zero.
+/// Returns the total, preserving the sign of a zero that was never added to.
 fn total(sum: &Sum) -> f64 {
     if sum.lost == 0.0 { sum.value } else { sum.total() }
 }
@@ -287,7 +286,7 @@ mod tests {
 
     #[test]
     fn meets_at_the_wider_zero_bucket_before_the_coarser_schema() {
-        // At schema 0 the bucket across 1.2 would reach up to 2.
+        // At schema 0 the bucket containing 1.2 would extend to 2.
         let mut sum = Apart::of(&of(1, 0.0, &[1.0, 2.0, 4.0]));
         sum.add(&of(0, 1.2, &[]), 1.0).unwrap();
         let whole = sum.whole();

@@ -1,8 +1,8 @@
 //! Function calls.
 //!
-//! *Invariants:* functions of floats leave native histograms out, functions of native histograms floats.
+//! *Invariants:* float functions skip native histograms, and histogram functions skip floats.
 //!
-//! *Not here:* functions of range vectors (`range_call`), what single functions compute.
+//! *Not here:* range-vector functions (`range_call`), the arithmetic of individual functions.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,6 @@ use crate::promql::signature::FunctionName;
 use crate::promql::value_type::ValueType;
 
 impl Evaluator<'_> {
-    /// The value of a call.
     pub(super) fn call(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
         use FunctionName as F;
         let ast = self.ast;
@@ -65,7 +64,7 @@ impl Evaluator<'_> {
         Ok(Value::Vector(series))
     }
 
-    /// Functions of the step or the whole query.
+    /// Evaluates functions that depend only on the step or the query's time range.
     fn of_query(&self, function: FunctionName, grid: StepGrid) -> Option<BTreeMap<i64, f64>> {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let range = self.query.end - self.query.start;
@@ -87,7 +86,7 @@ impl Evaluator<'_> {
         Ok(Value::Scalar(a.into_iter().zip(b.into_values()).map(|((t, a), b)| (t, f(a, b))).collect()))
     }
 
-    /// Each element of a vector on its own: what `f` makes of its sample, under labels without the name.
+    /// Maps each sample of a vector through `f` and drops the metric name.
     pub(super) fn each(
         &self,
         input: &[Series],
@@ -128,7 +127,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// A number of each native histogram. Where names are removed at once, type and unit stay.
+    /// Maps each native histogram to a number. Immediate name removal keeps the type and unit labels here.
     fn of_histograms(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let f: fn(&Histogram) -> f64 = match call.function.id {
             FunctionName::HistogramCount => |h| h.count,
@@ -155,7 +154,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    /// `timestamp` of a selector is the time of the sample it sees, of anything else the step; computed samples have no
+    /// `timestamp` returns the sample's time for a selector and the step's time otherwise. Computed samples have no
     /// start timestamp.
     fn timestamps(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let is_start = call.function.id == FunctionName::StartTimestamp;
@@ -189,7 +188,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    /// Warns of an order that means nothing, since the series of a range query are sorted by labels.
+    /// Warns that sorting has no effect in a range query, whose result is always ordered by labels.
     pub(super) fn note_sorting(&mut self, span: Span, grid: StepGrid) {
         if grid.start != grid.end {
             self.notes.warning(span, notes::SORT_IN_RANGE_QUERY);
@@ -198,7 +197,7 @@ impl Evaluator<'_> {
 }
 
 fn clamped(v: f64, min: f64, max: f64) -> Option<f64> {
-    // Written so that NaN as a bound is no reason to leave the sample out.
+    // This form of the comparison keeps the sample if a bound is NaN.
     if max < min { None } else { Some(float_math::max(min, float_math::min(max, v))) }
 }
 

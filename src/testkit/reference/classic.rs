@@ -1,10 +1,9 @@
-//! `histogram_quantile(s)` and `histogram_fraction`: over native histograms and over classic ones, whose buckets are
-//! series of their own.
+//! `histogram_quantile(s)` and `histogram_fraction`, over native and classic histograms.
 //!
-//! *Invariants:* buckets belong together when their labels other than `le` are equal. Where a native histogram has the
-//! same labels as buckets have, neither counts.
+//! *Invariants:* bucket series form one histogram if their labels other than `le` are equal. If a native and a classic
+//! histogram have the same labels, both are ignored.
 //!
-//! *Not here:* native histograms on their own (`native`).
+//! *Not here:* the arithmetic for native histograms (`native`).
 
 use super::evaluator::Evaluator;
 use super::value::{self, Element, Sample, Series};
@@ -16,7 +15,7 @@ use crate::promql::exec::error::Error;
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// A classic bucket: upper bound and observations up to it.
+/// A classic bucket: upper bound and cumulative count.
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
     upper: f64,
@@ -125,7 +124,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    /// The name annotations give: none where names are removed at once.
+    /// Returns the metric name for annotations; empty unless name removal is delayed.
     fn noted_metric<'l>(&self, labels: &'l Labels) -> &'l str {
         if self.options.delayed_name_removal { labels.metric() } else { "" }
     }
@@ -163,7 +162,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Buckets in ascending order, those of one bound added up; `None` without one that is endless.
+/// Sorts buckets and merges those with equal bounds. Returns `None` without a `+Inf` bucket.
 fn complete(mut buckets: Vec<Bucket>) -> Option<Vec<Bucket>> {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(std::cmp::Ordering::Equal));
     let mut out: Vec<Bucket> = Vec::new();
@@ -185,10 +184,10 @@ fn nearly_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < 1e-12
 }
 
-/// Lowest and highest bound that was corrected, and by how much at most.
+/// The lowest and highest corrected bound, and the largest correction.
 type Forced = ((f64, f64), f64);
 
-/// Makes counts ascend: a count below the one before it is raised to it. Differences by rounding do not count.
+/// Raises each count to at least its predecessor. Rounding differences are not reported.
 fn force_monotonicity(buckets: &mut [Bucket]) -> Option<Forced> {
     let mut before = buckets[0].count;
     let mut forced: Option<Forced> = None;
@@ -225,7 +224,7 @@ fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<Forced>) {
     let rank = q * observations;
     let finite = &buckets[..buckets.len() - 1];
     let Some(at) = finite.iter().position(|b| b.count >= rank) else {
-        // In the endless bucket: its lower bound is the best answer there is.
+        // The rank falls in the `+Inf` bucket, whose lower bound is the best estimate.
         return (finite[finite.len() - 1].upper, forced);
     };
     let end = finite[at].upper;
@@ -233,7 +232,7 @@ fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<Forced>) {
         Some(before) => {
             before.upper + (end - before.upper) * ((rank - before.count) / (finite[at].count - before.count))
         }
-        // The lowest bucket begins at zero, if it can.
+        // The lowest bucket starts at zero if its upper bound is positive.
         None if end <= 0.0 => end,
         None => 0.0 + (end - 0.0) * (rank / finite[at].count),
     };
@@ -262,8 +261,8 @@ fn classic_rank(v: f64, buckets: &[Bucket]) -> Option<f64> {
             return Some(rank);
         }
         if b.upper > v {
-            // Of an endless lowest bucket nothing is known: it counts as a whole. Of an endless highest one nothing
-            // does, which is what the division comes to.
+            // A bucket from `-Inf` cannot be interpolated and counts in full. A bucket up to `+Inf` adds nothing,
+            // because the division yields zero.
             let known = from != f64::NEG_INFINITY;
             return Some(if known { rank + (b.count - rank) * (v - from) / (b.upper - from) } else { b.count });
         }
@@ -273,7 +272,7 @@ fn classic_rank(v: f64, buckets: &[Bucket]) -> Option<f64> {
     None
 }
 
-/// A float as OpenMetrics writes it in labels.
+/// Formats a float as an OpenMetrics label value.
 fn open_metrics(v: f64) -> String {
     let text = crate::model::number::format_g(v);
     let is_whole = text.chars().all(|c| c.is_ascii_digit() || c == '-');

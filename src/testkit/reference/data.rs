@@ -1,9 +1,9 @@
-//! Which stored samples a selector sees.
+//! Selection of stored samples.
 //!
-//! *Invariants:* both the lookback of an instant vector and the window of a range vector are open on the left and closed
-//! on the right. A stale marker is no sample; for an instant vector it also hides what is older.
+//! *Invariants:* the lookback of an instant vector and the window of a range vector are both left-open and
+//! right-closed. A stale marker is not a sample; for an instant vector it also hides older samples.
 //!
-//! *Not here:* offsets and `@` (`evaluator`), what is computed of a window (`range_call`).
+//! *Not here:* offsets and `@` (`evaluator`), functions over windows (`range_call`).
 
 use std::sync::Arc;
 
@@ -12,11 +12,10 @@ use super::value::Sample;
 use crate::model::{Columns, Histogram, Labels, Matcher, ResetHint};
 use crate::promql::memory::MemorySource;
 
-/// A sample with its times.
 #[derive(Debug, Clone)]
 pub(super) struct Point {
     pub t: i64,
-    /// Start timestamp; 0 is none.
+    /// The start timestamp, or 0 if unknown.
     pub start: i64,
     pub sample: Sample,
 }
@@ -30,7 +29,6 @@ impl Point {
     }
 }
 
-/// A float with its times.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FloatPoint {
     pub t: i64,
@@ -38,7 +36,6 @@ pub(super) struct FloatPoint {
     pub v: f64,
 }
 
-/// A native histogram with its times.
 #[derive(Debug, Clone)]
 pub(super) struct HistogramPoint {
     pub t: i64,
@@ -46,12 +43,12 @@ pub(super) struct HistogramPoint {
     pub h: Arc<Histogram>,
 }
 
-/// What a range selector sees of one series at one step.
+/// The samples that a range selector selects from one series at one step.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Window {
-    /// Left edge (outside of the window).
+    /// The left edge, exclusive.
     pub start: i64,
-    /// Right edge (inside of the window).
+    /// The right edge, inclusive.
     pub end: i64,
     pub floats: Vec<FloatPoint>,
     pub histograms: Vec<HistogramPoint>,
@@ -82,7 +79,6 @@ impl Window {
         all
     }
 
-    /// Whether the window holds nothing.
     pub fn is_empty(&self) -> bool {
         self.floats.is_empty() && self.histograms.is_empty()
     }
@@ -93,7 +89,7 @@ impl Window {
     }
 }
 
-/// The series that fulfil all conditions, by labels, with all their samples.
+/// Returns the matching series in label order, with all their samples.
 pub(super) fn select(data: &MemorySource, matchers: &[Matcher]) -> Vec<(Labels, Vec<Point>)> {
     let wanted = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(&m.name)));
     let found = data.iter().filter(|(labels, _)| wanted(labels));
@@ -112,8 +108,8 @@ fn points_of(columns: &Columns) -> Vec<Point> {
     (0..columns.len()).map(point).collect()
 }
 
-/// The samples as they are read where no buckets are looked at: schema, count and sum, and each histogram but the first says
-/// whether it begins anew, found out on the way by comparing it with the one before it.
+/// Reduces histograms to schema, count and sum, as for queries that need no buckets. Unknown reset hints are resolved
+/// first, by comparing each histogram with its predecessor.
 pub(super) fn without_buckets(points: &[Point]) -> Vec<Point> {
     let mut out = points.to_vec();
     for i in 0..points.len() {

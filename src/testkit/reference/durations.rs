@@ -1,8 +1,8 @@
-//! Durations that are computed: `[step() * 2]`, `offset min_of(1m, range())`.
+//! Duration expressions, such as `[step() * 2]` and `offset min_of(1m, range())`.
 //!
-//! *Invariants:* every selector and subquery has plain milliseconds afterwards.
+//! *Invariants:* after folding, every selector and subquery has its durations in milliseconds.
 //!
-//! *Not here:* how they are parsed.
+//! *Not here:* parsing.
 
 use crate::model::StepGrid;
 use crate::promql::ParseError;
@@ -10,7 +10,7 @@ use crate::promql::ast::{Ast, DurationOp, Expr, ExprId};
 use crate::promql::exec::error::Error;
 use crate::promql::position::LineCol;
 
-/// Computes all durations of a query for its steps.
+/// Evaluates all duration expressions of a query for the given steps.
 pub(super) fn fold(ast: &mut Ast, grid: StepGrid) -> Result<(), Error> {
     for i in 0..ast.nodes.len() {
         let id = ExprId(i as u32);
@@ -20,7 +20,7 @@ pub(super) fn fold(ast: &mut Ast, grid: StepGrid) -> Result<(), Error> {
             Expr::Subquery(sub) => (sub.shift.offset_expr, sub.range_expr, sub.step_expr),
             _ => continue,
         };
-        // Prometheus computes offset, step and range in this order: the first mistake is the one reported.
+        // Prometheus evaluates offset, step and range in this order and reports the first error.
         let offset = offset.map(|e| milliseconds(ast, grid, e, true)).transpose()?;
         let step = step.map(|e| milliseconds(ast, grid, e, false)).transpose()?;
         let range = range.map(|e| milliseconds(ast, grid, e, false)).transpose()?;
@@ -43,14 +43,14 @@ fn milliseconds(ast: &Ast, grid: StepGrid, id: ExprId, may_be_negative: bool) ->
     if seconds <= 0.0 && !may_be_negative {
         return Err(mistake(ast, id, "duration must be greater than 0"));
     }
-    // Prometheus keeps durations in 64 bits of nanoseconds and cuts them to milliseconds.
+    // Prometheus stores durations as 64-bit nanoseconds and truncates them to milliseconds.
     if seconds.is_nan() || seconds.abs() * 1e9 > i64::MAX as f64 {
         return Err(mistake(ast, id, "duration is out of range"));
     }
     Ok((seconds * 1e9).round() as i64 / 1_000_000)
 }
 
-/// The value of a duration expression, seconds.
+/// Evaluates a duration expression, in seconds.
 fn seconds(ast: &Ast, grid: StepGrid, id: ExprId) -> Result<f64, Error> {
     let duration = match ast.expr(id) {
         Expr::Number { value, .. } => return Ok(*value),

@@ -1,6 +1,6 @@
-//! What binary operators make of a pair of samples.
+//! Binary operators applied to one pair of samples.
 //!
-//! *Invariants:* a pair of types the operator has no meaning for yields nothing and an info.
+//! *Invariants:* operand types that the operator does not support yield no sample and an info annotation.
 //!
 //! *Not here:* which samples are paired (`matching`).
 
@@ -45,20 +45,20 @@ fn holds(op: BinaryOp, a: f64, b: f64) -> bool {
     }
 }
 
-/// Whether the outcome of an operator is another metric than its operand.
+/// Whether an operator changes the meaning of a metric, so that its name is dropped.
 pub(super) fn changes_metric(op: BinaryOp) -> bool {
     use BinaryOp as B;
     matches!(op, B::Add | B::Sub | B::Mul | B::Div | B::Mod | B::Pow | B::Atan2)
 }
 
-/// What an operator makes of a pair.
+/// The result of applying an operator to a pair of samples.
 #[derive(Debug, Clone)]
 pub(super) enum Outcome {
-    /// A sample; of a comparison that holds the left one.
+    /// The computed sample, or the left operand of a true comparison.
     Sample(Sample),
-    /// A comparison that does not hold.
+    /// The comparison is false.
     Filtered,
-    /// The operator has no meaning for these types.
+    /// The operator does not support these operands.
     Impossible,
 }
 
@@ -71,7 +71,7 @@ impl Outcome {
         Self::Sample(Sample::Histogram(Arc::new(h)))
     }
 
-    /// The sample that is left; with `bool` 1 or 0.
+    /// Returns the output sample, if any; 1 or 0 with the `bool` modifier.
     pub fn sample(self, return_bool: bool) -> Option<Sample> {
         match (self, return_bool) {
             (Self::Impossible, _) | (Self::Filtered, false) => None,
@@ -109,7 +109,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// The sum or difference of two histograms and what is to be said about it. A difference is a gauge.
+    /// Adds or subtracts two histograms and records annotations. A difference is a gauge.
     fn combined(&mut self, op: BinaryOp, span: Span, a: &Histogram, b: &Histogram) -> Outcome {
         let mut combined = Apart::of(a);
         let Ok(noticed) = combined.add(b, if op == BinaryOp::Add { 1.0 } else { -1.0 }) else {
@@ -130,7 +130,7 @@ impl Evaluator<'_> {
         Outcome::of_histogram(combined.whole())
     }
 
-    /// An operator between each sample of a vector and a scalar.
+    /// Applies an operator to each sample of a vector and a scalar.
     pub fn vector_and_scalar(
         &mut self,
         binary: &Binary,

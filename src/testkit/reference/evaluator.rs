@@ -1,9 +1,9 @@
-//! The tree of a query, evaluated node by node.
+//! Evaluates the syntax tree of a query node by node.
 //!
-//! *Invariants:* a node's operands are evaluated on the node's own steps, from left to right; a subquery evaluates its
-//! operand on steps of its own. Every rule that asks for "the vector at a step" gets just that vector.
+//! *Invariants:* operands are evaluated left to right on their parent's steps; only a subquery uses steps of its own.
+//! An operation defined on the vector at one step receives exactly that vector.
 //!
-//! *Not here:* what operators and functions compute (the modules next to this one).
+//! *Not here:* the arithmetic of operators and functions (the sibling modules).
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -21,21 +21,21 @@ use crate::promql::memory::MemorySource;
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// An evaluation under way.
+/// The state of one query evaluation.
 pub(super) struct Evaluator<'a> {
     pub ast: &'a Ast,
     pub data: &'a MemorySource,
     pub options: EngineOptions,
     /// Steps of the whole query.
     pub query: StepGrid,
-    /// Places of the selectors of which only counts and sums are wanted.
+    /// Spans of the selectors that need only the counts and sums of histograms.
     pub without_buckets: HashSet<Span>,
     pub notes: Annotations,
 }
 
-/// The selectors below `id` of whose histograms only counts and sums are wanted: those below a function of just these,
-/// unless there is a subquery, an operator or a function that looks at buckets in between or around. Prometheus reads these in a way of
-/// its own, which shows in the resets that are known of.
+/// Collects the selectors below `id` that need only histogram counts and sums. These lie below `histogram_count`,
+/// `_sum` or `_avg`, and below no subquery and no operator or function that reads buckets. Prometheus decodes them
+/// differently, which affects their reset hints.
 pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
     let buckets = match ast.expr(id) {
@@ -53,19 +53,19 @@ pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: 
         },
         _ => None,
     };
-    // Buckets that are wanted anywhere are wanted.
+    // Buckets are needed if any ancestor needs them.
     let wanted = if wanted == Some(true) { wanted } else { buckets.or(wanted) };
     ast.children(id).into_iter().for_each(|child| without_buckets(ast, child, wanted, out));
 }
 
-/// A series of a range vector before windows are cut out of it.
+/// One series of a range vector, before it is split into windows.
 pub(super) struct RangeSource {
     pub labels: Labels,
     pub dropped: bool,
     pub points: Vec<Point>,
 }
 
-/// Whether an expression has the same value on every step because all it selects is pinned by `@`.
+/// Whether an expression is step-invariant because `@` pins all its selectors.
 fn is_pinned(ast: &Ast, id: ExprId) -> bool {
     use FunctionName as F;
     let of_step = |name| float_math::is_calendar(name) || matches!(name, F::Time | F::Timestamp | F::PredictLinear);
@@ -82,7 +82,7 @@ fn looks_at_buckets(op: BinaryOp) -> bool {
 }
 
 impl Evaluator<'_> {
-    /// The value of an expression on each step of `grid`. What `@` pins to one time is evaluated once and repeated.
+    /// Evaluates an expression at each step of `grid`. An expression pinned by `@` is evaluated once and repeated.
     pub fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
         if grid.start < grid.end && is_pinned(self.ast, id) {
             let once = self.eval_steps(id, StepGrid { end: grid.start, ..grid })?;
@@ -106,11 +106,11 @@ impl Evaluator<'_> {
             Expr::Binary(binary) => self.binary(binary, ast.span(id), grid),
             Expr::Aggregate(_) => Ok(Value::Vector(self.aggregate(id, grid)?)),
             Expr::Call(_) => self.call(id, grid),
-            Expr::Duration(_) => Err(Error::query("BUG: a duration is no operand")),
+            Expr::Duration(_) => Err(Error::query("BUG: a duration is not an operand")),
         }
     }
 
-    /// The value of an operand that is an instant vector.
+    /// Evaluates an operand that must be an instant vector.
     pub fn vector(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         match self.eval(id, grid)? {
             Value::Vector(series) => Ok(series),
@@ -118,7 +118,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// The value of an operand that is a scalar.
+    /// Evaluates an operand that must be a scalar.
     pub fn scalar(&mut self, id: ExprId, grid: StepGrid) -> Result<BTreeMap<i64, f64>, Error> {
         match self.eval(id, grid)? {
             Value::Scalar(steps) => Ok(steps),
@@ -126,7 +126,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// The value of an operand that is a string.
+    /// Evaluates an operand that must be a string.
     pub fn text(&mut self, id: ExprId, grid: StepGrid) -> Result<Box<[u8]>, Error> {
         match self.eval(id, grid)? {
             Value::Text(bytes) => Ok(bytes),
@@ -134,7 +134,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// What becomes of the name of a series whose meaning changed: it is marked, or removed at once.
+    /// Removes the metric name, or marks it for removal if name removal is delayed.
     pub fn drop_name(&self, labels: Labels, dropped: &mut bool) -> Labels {
         if self.options.delayed_name_removal {
             *dropped = true;
@@ -143,7 +143,7 @@ impl Evaluator<'_> {
         value::without_metadata(&labels)
     }
 
-    /// Puts the vectors of all steps together as the result of an operation.
+    /// Assembles per-step vectors into the result series of an operation.
     pub fn collect(&self, steps: Vec<(i64, Vec<Element>)>) -> Result<Vec<Series>, Error> {
         value::collect(steps, !self.options.delayed_name_removal)
     }
@@ -166,7 +166,7 @@ impl Evaluator<'_> {
                 }
                 Ok(Value::Vector(series))
             }
-            _ => Err(Error::query("BUG: neither scalar nor instant vector is negated")),
+            _ => Err(Error::query("BUG: a negated operand is neither scalar nor instant vector")),
         }
     }
 
@@ -188,7 +188,7 @@ impl Evaluator<'_> {
         Ok(Value::Vector(series))
     }
 
-    /// The time a selector looks at when the step is `t`.
+    /// Returns the time that a selector reads at step `t`, after `@` and `offset`.
     pub fn seen_at(&self, shift: &Shift, t: i64) -> i64 {
         let t = match shift.at {
             None => t,
@@ -222,7 +222,7 @@ impl Evaluator<'_> {
         Ok(out)
     }
 
-    /// The steps of a subquery's operand: absolute multiples of its step inside of the windows of all outer steps.
+    /// Returns a subquery's steps: the absolute multiples of its step across the windows of all outer steps.
     pub fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step };
         let last = grid.iter().last().unwrap_or(grid.end);
@@ -231,7 +231,7 @@ impl Evaluator<'_> {
         StepGrid { start: first, end: self.seen_at(&sub.shift, last), step }
     }
 
-    /// The series a subquery yields on its steps. Reset hints are lost: steps may skip samples or repeat them.
+    /// Evaluates a subquery. Reset hints are cleared, because steps may skip or repeat samples.
     pub fn subquery(&mut self, sub: &Subquery, grid: StepGrid) -> Result<Vec<RangeSource>, Error> {
         let series = self.vector(sub.expr, self.subquery_grid(sub, grid))?;
         let point =
@@ -244,7 +244,7 @@ impl Evaluator<'_> {
         Ok(series.into_iter().map(source).collect())
     }
 
-    /// The stored series of a range selector, with start timestamps if they are to be used.
+    /// Returns the stored series of a range selector, with start timestamps if they are enabled.
     pub fn stored(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
         let mut found = data::select(self.data, &vs.matchers);
         if self.without_buckets.contains(&span) {
@@ -256,7 +256,7 @@ impl Evaluator<'_> {
         found.into_iter().map(|(labels, points)| RangeSource { labels, dropped: false, points }).collect()
     }
 
-    /// How far before and after its window a range selector looks.
+    /// How far before and after its window a range selector reads.
     pub fn reach(&self, vs: &VectorSelector) -> (i64, i64) {
         let lookback = self.options.lookback;
         match (vs.anchored, vs.smoothed) {
@@ -266,7 +266,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// A range vector as the answer of an instant query.
+    /// Evaluates a range vector as the result of an instant query.
     fn range_vector_answer(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let ast = self.ast;
         match ast.expr(id) {

@@ -1,8 +1,8 @@
-//! `anchored` and `smoothed`: windows that know what lies beyond their edges.
+//! `anchored` and `smoothed`: windows that use samples beyond their edges.
 //!
-//! *Invariants:* `anchored` takes the last sample at or before the window for the value at its left edge; `smoothed` puts
-//! both edges on the line between their neighbours. Nothing is extrapolated: where nothing lies beyond an edge, the
-//! nearest sample inside stands for it.
+//! *Invariants:* `anchored` uses the last sample at or before the window's start as the left edge; `smoothed`
+//! interpolates both edges linearly. Nothing is extrapolated: without a sample beyond an edge, the nearest sample
+//! inside is used.
 //!
 //! *Not here:* plain windows (`rate`).
 
@@ -17,13 +17,13 @@ use crate::promql::exec::error::Error;
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
-/// The value at `t` on the line between two samples; a counter that fell in between began anew at zero.
+/// Interpolates linearly at `t`. A counter that decreased is assumed to have restarted from zero.
 fn on_line(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 {
     let from = if is_counter && b.v < a.v { 0.0 } else { a.v };
     from + (b.v - from) * (t - a.t) as f64 / (b.t - a.t) as f64
 }
 
-/// A part of what a histogram has counted, bucket by bucket: empty ones stay, as nothing is put together.
+/// Scales all counts and the sum by `fraction`. Empty buckets remain, because nothing is merged.
 fn share_of(h: &Histogram, through: f64) -> Histogram {
     let part = |counts: &[f64]| counts.iter().map(|v| v * through).collect();
     Histogram {
@@ -37,7 +37,7 @@ fn share_of(h: &Histogram, through: f64) -> Histogram {
     }
 }
 
-/// Indexes of the samples at or next beyond the edges of a window; `None` where no sample counts.
+/// Returns the indexes of the samples at or just beyond the window's edges; `None` if no sample applies.
 fn bracket(times: &[i64], window: &Window, smoothed: bool) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
     let first = times[..newest].iter().filter(|t| **t <= window.start).count().saturating_sub(1);
@@ -47,7 +47,7 @@ fn bracket(times: &[i64], window: &Window, smoothed: bool) -> Option<(usize, usi
     (!nothing_after_start && !nothing_before_end).then_some((first, last))
 }
 
-/// Values of floats at both edges.
+/// Returns the float values at both edges of the window.
 fn edge_values(
     points: &[FloatPoint],
     window: &Window,
@@ -145,7 +145,7 @@ impl Evaluator<'_> {
         Some(Sample::Histogram(increase.whole().into()))
     }
 
-    /// Adds what resets between the edges took away.
+    /// Adds back the counts lost to resets between the edges.
     fn add_lost(
         &mut self,
         call: &WindowCall<'_>,
@@ -158,13 +158,13 @@ impl Evaluator<'_> {
         let (mut before, mut next) = (left, first + 1);
         let left_is_between = call.smoothed && points[first].t < call.window.start;
         if left_is_between && is_reset(&points[first + 1].h, &points[first].h) {
-            // The left edge lies after that reset already.
+            // The interpolated left edge already accounts for that reset.
             (before, next) = (&points[first + 1].h, first + 2);
         }
         if next > last {
             return Some(());
         }
-        // The last sample is there as the right edge.
+        // The right edge replaces the last sample.
         let mut lost: Option<Apart> = None;
         for h in points[next..last].iter().map(|p| &*p.h).chain([right]) {
             if is_reset(h, before) {
@@ -192,7 +192,7 @@ impl Evaluator<'_> {
         self.between(a, b, t, is_counter, call.metric, call.span)
     }
 
-    /// The histogram at `t` between two others; `None`, with a warning, where they do not go together.
+    /// Interpolates between two histograms at `t`. Warns and returns `None` if they are incompatible.
     fn between(
         &mut self,
         a: &HistogramPoint,
@@ -230,7 +230,7 @@ impl Evaluator<'_> {
         Some(out.whole())
     }
 
-    /// What a smoothed instant vector selector sees at `t`.
+    /// Evaluates a smoothed instant vector selector at `t`.
     pub(super) fn smoothed_sample(
         &mut self,
         metric: &str,
@@ -249,7 +249,7 @@ impl Evaluator<'_> {
             let after = around.histograms.iter().find(|p| p.t >= t);
             return Ok(match (before, after) {
                 (Some(a), Some(b)) => {
-                    // A line with a gauge at either end is a gauge's.
+                    // Interpolate as a gauge if either end is a gauge.
                     let is_counter = [a, b].iter().all(|p| p.h.reset_hint != ResetHint::Gauge);
                     self.between(a, b, t, is_counter, metric, span).map(|h| Sample::Histogram(h.into()))
                 }

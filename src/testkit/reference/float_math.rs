@@ -1,6 +1,6 @@
 //! Functions of one float: arithmetic and calendar.
 //!
-//! *Invariants:* defined for every float. Dates are those of the Gregorian calendar, continued both ways, in UTC.
+//! *Invariants:* every function is defined for every float. Dates use the proleptic Gregorian calendar, in UTC.
 //!
 //! *Not here:* functions of native histograms (`native`).
 
@@ -8,10 +8,10 @@ use std::f64::consts::{LN_2, PI};
 
 use crate::promql::signature::FunctionName;
 
-/// From here on the square of a number and that square plus one are the same.
+/// Above this value, `x * x + 1` rounds to `x * x`.
 const LARGE: f64 = 268_435_456.0;
 
-/// The function of one float called `name`, if it is one.
+/// Returns the implementation of `name` if it is a function of one float.
 pub(super) fn function(name: FunctionName) -> Option<fn(f64) -> f64> {
     use FunctionName as F;
     Some(match name {
@@ -29,11 +29,11 @@ pub(super) fn function(name: FunctionName) -> Option<fn(f64) -> f64> {
         F::Asin => f64::asin,
         F::Acos => f64::acos,
         F::Atan => f64::atan,
-        // Go halves the exponential, which ends earlier than its half does.
+        // Go halves the exponential, so it overflows earlier than the exact result would.
         F::Sinh => |v| if v.abs() > 21.0 { (v.abs().exp() * 0.5).copysign(v) } else { v.sinh() },
         F::Cosh => |v| if v.abs() > 21.0 { v.abs().exp() * 0.5 } else { v.cosh() },
         F::Tanh => f64::tanh,
-        // The function is odd; computed directly it loses its digits on the negative side.
+        // Use the function's odd symmetry: computing it directly loses precision for negative values.
         F::Asinh => |v| if v.abs() > LARGE { v.abs().ln() + LN_2 } else { v.abs().asinh() }.copysign(v),
         F::Acosh => |v| if v > LARGE { v.ln() + LN_2 } else { v.acosh() },
         F::Atanh => f64::atanh,
@@ -52,7 +52,7 @@ pub(super) fn function(name: FunctionName) -> Option<fn(f64) -> f64> {
     })
 }
 
-/// Whether a function is one of the calendar, which without an argument is about the step.
+/// Whether this is a calendar function; without an argument, these use the step's time.
 pub(super) fn is_calendar(name: FunctionName) -> bool {
     use FunctionName as F;
     matches!(
@@ -87,8 +87,8 @@ pub(super) fn min(a: f64, b: f64) -> f64 {
     -max(-a, -b)
 }
 
-/// Whole seconds; what does not fit 64 bits is the least of them, as on the machines Prometheus usually runs on. Those
-/// before March 1 of the year -292277022400, where Go's calendar begins, are 2^64 seconds later in it.
+/// Truncates to seconds as Go does on amd64: values outside the `i64` range become `i64::MIN`. Times before 1 March
+/// -292277022400, where Go's calendar begins, wrap around by 2^64 seconds.
 fn seconds(v: f64) -> i128 {
     const BOUND: f64 = 9_223_372_036_854_775_808.0;
     let seconds = i128::from(if (-BOUND..BOUND).contains(&v) { v as i64 } else { i64::MIN });

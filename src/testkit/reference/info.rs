@@ -1,7 +1,7 @@
-//! `info(v, selector)`: labels of info metrics put onto the series of a vector.
+//! `info(v, selector)`: adds the labels of info metrics to the series of a vector.
 //!
-//! *Invariants:* an info series belongs to a series of the same `instance` and `job`; of several of one info metric the
-//! one with the newest sample counts. A label the series has already stays as it is.
+//! *Invariants:* info series are joined on `instance` and `job`. Among several series of one info metric, the newest
+//! sample wins. Existing labels are never overwritten.
 //!
 //! *Not here:* relabelling (`relabel`).
 
@@ -12,7 +12,7 @@ use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, StepGrid};
 use crate::promql::ast::{Ast, Call, Expr, ExprId, Shift};
 use crate::promql::exec::error::Error;
 
-/// The info metric that is meant where none is named.
+/// The default info metric.
 const TARGET_INFO: &str = "target_info";
 
 /// An info series at one step: its labels and the time of its sample.
@@ -21,7 +21,7 @@ struct InfoSample {
     t: i64,
 }
 
-/// What identifies a target.
+/// Returns the identifying labels of a target.
 fn target(labels: &Labels) -> Labels {
     labels.to_builder().retain(|name| name == "instance" || name == "job").build()
 }
@@ -63,8 +63,8 @@ impl Evaluator<'_> {
         value::collect(steps, true)
     }
 
-    /// The info series of a step, the newest of each target and metric. Only those are looked at whose identifying labels
-    /// have values that `known` targets have.
+    /// Returns the newest info series of each target and metric at `t`. Considers only series whose identifying label
+    /// values occur among the `known` targets.
     fn info_samples(&self, matchers: &[Matcher], known: &[Labels], t: i64) -> Result<Vec<InfoSample>, Error> {
         let occurs = |name: &str, labels: &Labels| {
             let values: Vec<&str> = known.iter().map(|l| l.get(name)).filter(|v| !v.is_empty()).collect();
@@ -96,7 +96,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Conditions on info series. Conditions on names that only exclude leave the other info metrics.
+/// Builds the matchers for info series. If all name matchers are negative, all other `*_info` metrics match.
 fn wanted(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Error> {
     let mut out: Vec<Matcher> = names.iter().chain(data_labels).cloned().collect();
     if names.is_empty() {
@@ -107,13 +107,13 @@ fn wanted(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Er
     Ok(out)
 }
 
-/// Whether a series is an info metric itself, which stays as it is; only a positive condition tells.
+/// Whether a series is itself a selected info metric, which passes through unchanged. Needs a positive name matcher.
 fn is_info(names: &[Matcher], labels: &Labels) -> bool {
     let tells = names.iter().any(|m| !m.op.is_negative());
     tells && names.iter().all(|m| m.matches(labels.metric()))
 }
 
-/// The labels with those of the target's info series; `None` where the selector wants info series and there is none.
+/// Adds the labels of the target's info series. Returns `None` if the selector requires one and none exists.
 fn with_info(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Result<Option<Labels>, Error> {
     let own = target(base);
     let found: Vec<&InfoSample> = infos.iter().filter(|i| !own.is_empty() && target(&i.labels) == own).collect();
@@ -140,7 +140,7 @@ fn with_info(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Re
     Ok(Some(builder.build()))
 }
 
-/// When the first selector below a node looks, seen from the node: its own shift on top of those of subqueries.
+/// Returns the effective `@` and `offset` of the first selector below a node, including enclosing subqueries.
 fn first_shift(ast: &Ast, id: ExprId) -> Shift {
     fn find(ast: &Ast, id: ExprId, outer: Shift) -> Option<Shift> {
         let inside = |inner: &Shift| match inner.at {

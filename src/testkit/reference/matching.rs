@@ -1,9 +1,8 @@
-//! Operators between two vectors: which elements are paired, and the labels of what comes out.
+//! Vector matching: pairs the elements of two vectors and derives the result labels.
 //!
-//! *Invariants:* steps know nothing of each other. With `group_right` the sides change places: what is said of the
-//! "many" side holds for the left vector except there.
+//! *Invariants:* steps are independent. The "many" side is the left vector, except with `group_right`.
 //!
-//! *Not here:* what becomes of a pair of samples (`elements`).
+//! *Not here:* applying the operator to a pair of samples (`elements`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -16,18 +15,18 @@ use crate::promql::ast::{Binary, BinaryOp, Cardinality, Matching};
 use crate::promql::exec::error::Error;
 use crate::promql::position::Span;
 
-/// The labels by which elements of both sides find each other.
+/// Returns the labels on which the two sides are matched.
 fn signature(matching: &Matching, labels: &Labels) -> Labels {
     let named = |name: &str| matching.labels.iter().any(|l| **l == *name);
     let keep = |name: &str| if matching.on { named(name) } else { !named(name) && name != METRIC_NAME };
     labels.to_builder().retain(keep).build()
 }
 
-/// Pairs that were combined at a step: for each signature the labels that came out.
+/// The result label sets produced so far at one step, by signature.
 type Matched = HashMap<Labels, HashSet<Labels>>;
 
 impl Evaluator<'_> {
-    /// An operator between two vectors, step by step.
+    /// Applies an operator to two vectors, step by step.
     pub fn vector_and_vector(
         &mut self,
         binary: &Binary,
@@ -55,7 +54,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    /// The vectors of one step joined: each element of the "many" side with the one of its signature on the other side.
+    /// Joins the vectors of one step: pairs each "many" element with the "one" element of the same signature.
     fn join(
         &mut self,
         binary: &Binary,
@@ -76,7 +75,7 @@ impl Evaluator<'_> {
             labels: signature(matching, &of.labels),
             dropped: false,
             sample: Sample::Float(fill),
-            // Behind all series of the "many" side.
+            // Sorts after all series of the "many" side.
             from: of.from + usize::MAX / 2,
         };
         let (mut out, mut matched) = (Vec::new(), Matched::new());
@@ -87,8 +86,7 @@ impl Evaluator<'_> {
         for element in &many {
             match ones.get(&signature(matching, &element.labels)) {
                 Some(one) => put(self, element, one)?,
-                // The fill values keep their sides when `group_right` swaps the vectors: `fill_right` stands in on the
-                // "one" side always.
+                // `group_right` swaps the vectors but not the fill values: `fill_right` always fills the "one" side.
                 None => {
                     if let Some(fill) = matching.fill_right {
                         put(self, element, &stand_in(element, fill))?;
@@ -104,7 +102,7 @@ impl Evaluator<'_> {
         Ok(out)
     }
 
-    /// One pair combined; `None` where nothing is left of it.
+    /// Combines one pair. Returns `None` if it yields no sample.
     fn joined(
         &mut self,
         binary: &Binary,
@@ -139,7 +137,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// The elements whose signature is among those of `others`, or is not.
+/// Keeps the elements whose signature occurs in `others` or, if `wanted` is false, does not.
 fn with_counterpart(matching: &Matching, elements: Vec<Element>, others: &[Element], wanted: bool) -> Vec<Element> {
     let present: HashSet<Labels> = others.iter().map(|e| signature(matching, &e.labels)).collect();
     elements.into_iter().filter(|e| present.contains(&signature(matching, &e.labels)) == wanted).collect()
@@ -165,7 +163,7 @@ fn by_signature<'a>(matching: &Matching, one: &'a [Element]) -> Result<BTreeMap<
     Ok(out)
 }
 
-/// The labels of a combined pair: those of the "many" side, as far as they still hold.
+/// Derives the result labels of a pair from those of the "many" side.
 fn result_labels(op: BinaryOp, matching: &Matching, many: &Labels, one: &Labels) -> Labels {
     let mut builder = many.to_builder();
     if changes_metric(op) {
@@ -181,7 +179,7 @@ fn result_labels(op: BinaryOp, matching: &Matching, many: &Labels, one: &Labels)
     builder.build()
 }
 
-/// A label set with its name as a label among others.
+/// Formats a label set with `__name__` as an ordinary label.
 fn as_pairs(labels: &Labels) -> String {
     let pair = |(name, value): (&str, &str)| match is_legacy_label_name(name) {
         true => format!("{name}={}", Quoted(value)),

@@ -1,17 +1,16 @@
 //! PromQL written for clarity: the oracle the fast engine is compared with.
 //!
-//! It walks the parsed tree and computes every expression one step at a time, one series at a time, from plain lists of
-//! samples. Nothing is cached, shared between windows or taken apart by column; what a rule of the language says can be
-//! read off the function that implements it. Where to look:
+//! It walks the syntax tree and evaluates every expression one step and one series at a time, from plain sample lists.
+//! Nothing is cached, shared between windows or stored by column, so each function reads like the rule it implements.
 //!
-//! - `value`: what expressions yield; `data`: which samples a selector sees; `evaluator`: the tree;
+//! - `value`: expression values; `data`: sample selection; `evaluator`: the tree walk;
 //! - `matching` and `elements`: binary operators; `aggregate` and `ranking`: aggregations;
 //! - `range_call`: functions of range vectors (`over_time`, `rate`, `extended`, `trend`);
 //! - `call`: functions of instant vectors (`float_math`, `relabel`, `classic`, `native`, `info`);
-//! - `running`: sums of floats and of native histograms that lose no low bits.
+//! - `running`: compensated sums.
 //!
-//! *Invariants:* nothing of `promql::exec`, `promql::plan` or `promql::functions` is computed with: only the tree, the
-//! types of an answer and the arithmetic of two native histograms are shared, so that a mistake shows as a difference.
+//! *Invariants:* it uses no evaluation code from `promql::exec`, `promql::plan` or `promql::functions`. Only the syntax
+//! tree, the result types and basic native histogram arithmetic are shared, so a bug shows up as a difference.
 //!
 //! *Not here:* speed, limits, cancellation.
 
@@ -51,14 +50,13 @@ use crate::promql::memory::MemorySource;
 use evaluator::Evaluator;
 use value::{Sample, Series, Value};
 
-/// The reference evaluator.
 #[derive(Debug, Clone, Default)]
 pub struct Reference {
     options: EngineOptions,
 }
 
 impl Reference {
-    /// A reference evaluator; limits among the options are not looked at.
+    /// Creates an evaluator. The limits in `options` are ignored.
     pub fn new(options: EngineOptions) -> Self {
         Self { options }
     }
@@ -100,8 +98,8 @@ fn instant_answer(value: Value, t: i64) -> Result<QueryValue, Error> {
     })
 }
 
-/// Series by labels; those that became equal when their names were removed are one, as long as they never have a sample
-/// at the same time.
+/// Returns the series in label order. Series that became equal through name removal are merged, provided that they
+/// never have a sample at the same time.
 fn range_answer(value: Value) -> Result<Vec<RangeSeries>, Error> {
     let series = match value {
         Value::Scalar(steps) => {
@@ -109,7 +107,7 @@ fn range_answer(value: Value) -> Result<Vec<RangeSeries>, Error> {
             vec![Series { labels: Labels::empty(), dropped: false, samples }]
         }
         Value::Vector(series) | Value::Matrix(series) => series,
-        Value::Text(_) => return Err(Error::query("BUG: a string is no answer of a range query")),
+        Value::Text(_) => return Err(Error::query("BUG: a range query cannot return a string")),
     };
     let named = series.into_iter().map(final_labels);
     let merged = value::merge(named.map(|(labels, samples)| Series { labels, dropped: false, samples }).collect())?;

@@ -1,7 +1,7 @@
-//! Native histograms as numbers: quantiles, fractions and variance.
+//! Quantiles, fractions and variance of native histograms.
 //!
-//! *Invariants:* inside of an exponential bucket observations are spread evenly over the logarithm, inside of a zero or
-//! custom bucket over the value itself. Observations of NaN are in the count, in no bucket, and make the sum NaN.
+//! *Invariants:* interpolation is logarithmic in exponential buckets and linear in zero and custom buckets. NaN
+//! observations are included in the count, belong to no bucket, and make the sum NaN.
 //!
 //! *Not here:* sums (`apart`), classic histograms (`classic`).
 
@@ -13,8 +13,8 @@ use super::value::Sample;
 use crate::model::buckets::{Bucket, buckets};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Whether two histograms are the same to the last bit, reset hints aside. Empty buckets count: results of operations
-/// have none.
+/// Whether two histograms are bit-identical apart from reset hints. Empty buckets are significant; results of
+/// operations have none.
 pub(super) fn equal(a: &Histogram, b: &Histogram) -> bool {
     let same = |a: f64, b: f64| a.to_bits() == b.to_bits();
     let all = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(*a, *b));
@@ -30,7 +30,7 @@ pub(super) fn equal(a: &Histogram, b: &Histogram) -> bool {
         && all(&a.negative, &b.negative)
 }
 
-/// The indexes of the buckets that spans name.
+/// Returns the bucket indexes that the spans cover.
 fn places(spans: &[Span]) -> Vec<i32> {
     let mut next = 0;
     let of_span = |span: &Span| {
@@ -41,7 +41,7 @@ fn places(spans: &[Span]) -> Vec<i32> {
     spans.iter().flat_map(of_span).collect()
 }
 
-/// The sample as a subquery hands it on.
+/// Clears a counter's reset hint, as a subquery does.
 pub(super) fn without_reset_hint(sample: Sample) -> Sample {
     match sample {
         Sample::Histogram(h) if matches!(h.reset_hint, ResetHint::Reset | ResetHint::NotReset) => {
@@ -51,7 +51,7 @@ pub(super) fn without_reset_hint(sample: Sample) -> Sample {
     }
 }
 
-/// The buckets, each cut where the zero bucket begins. A zero bucket of less than nothing is none.
+/// Returns the buckets, clipped at the zero threshold. A zero bucket with a negative count is omitted.
 fn all_buckets(h: &Histogram) -> Vec<Bucket> {
     let mut all = match h.zero_count > 0.0 {
         true => buckets(h),
@@ -67,7 +67,7 @@ fn all_buckets(h: &Histogram) -> Vec<Bucket> {
     all
 }
 
-/// The buckets, with the one around zero of a one-sided histogram cut at zero.
+/// Returns the buckets; for a one-sided histogram, the bucket spanning zero is clipped at zero.
 fn one_sided(h: &Histogram) -> Vec<Bucket> {
     let mut all = all_buckets(h);
     let across = |b: &Bucket| match h.is_custom() {
@@ -84,7 +84,7 @@ fn one_sided(h: &Histogram) -> Vec<Bucket> {
     all
 }
 
-/// The `q`-quantile, and what is to be said about it.
+/// Returns the `q`-quantile and an optional info annotation.
 pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<String>) {
     if q < 0.0 {
         return (f64::NEG_INFINITY, None);
@@ -95,7 +95,7 @@ pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<Stri
     if h.count == 0.0 || q.is_nan() {
         return (f64::NAN, None);
     }
-    // From the nearer end, which is the more exact; with NaN observations, which come last, from the lower one.
+    // Start from the nearer end for precision, but from the bottom if there are NaN observations, which sort last.
     let from_below = h.sum.is_nan() || q < 0.5;
     let mut all = if h.is_custom() { all_buckets(h) } else { one_sided(h) };
     if !from_below {
@@ -146,7 +146,7 @@ fn point_in(b: &Bucket, fraction: f64, is_custom: bool) -> f64 {
     -(upper + (lower - upper) * (1.0 - fraction)).exp2()
 }
 
-/// The share of observations between two values, and what is to be said about it.
+/// Returns the fraction of observations between two values and an optional info annotation.
 pub(super) fn fraction(lower: f64, upper: f64, h: &Histogram, metric: &str) -> (f64, Option<String>) {
     if h.count == 0.0 || lower.is_nan() || upper.is_nan() {
         return (f64::NAN, None);
@@ -176,7 +176,7 @@ fn rank_of(v: f64, all: &[Bucket], is_custom: bool) -> Option<f64> {
                 let through = if v > 0.0 { (x - l) / (u - l) } else { 1.0 - (x - u) / (l - u) };
                 rank + b.count * through
             } else if b.lower == f64::NEG_INFINITY {
-                // Nothing is known about where in an endless bucket observations lie.
+                // An unbounded bucket cannot be interpolated.
                 b.count
             } else {
                 rank + b.count * (v - b.lower) / (b.upper - b.lower)

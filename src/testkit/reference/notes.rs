@@ -6,7 +6,7 @@
 
 use crate::model::labels::Quoted;
 
-/// Texts that may name the metric they are about.
+/// Appends the metric name to `text`, unless it is empty.
 fn of_metric(text: &str, metric: &str) -> String {
     if metric.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", Quoted(metric)) }
 }
@@ -91,7 +91,7 @@ pub(super) const FLOATS_AND_HISTOGRAMS_AGGREGATED: &str = "encountered a mix of 
 pub(super) const SORT_IN_RANGE_QUERY: &str =
     "sort is ineffective for range queries since results are always ordered by labels";
 
-/// What was done to two native histograms that did not quite fit.
+/// The operation that combined two mismatched native histograms.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Doing {
     Addition,

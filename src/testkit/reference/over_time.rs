@@ -1,6 +1,6 @@
-//! `*_over_time`: what single windows add up to.
+//! `*_over_time`: aggregations over one window.
 //!
-//! *Invariants:* functions of floats pass over native histograms in the window and say so where there are both.
+//! *Invariants:* float functions skip native histograms, with an info annotation if the window holds both.
 //!
 //! *Not here:* rates (`rate`), slopes (`trend`).
 
@@ -15,7 +15,6 @@ use crate::model::Histogram;
 use crate::promql::signature::FunctionName;
 
 impl Evaluator<'_> {
-    /// A function of one window.
     pub(super) fn over_time(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         use FunctionName as F;
         let window = call.window;
@@ -61,7 +60,7 @@ fn of_floats(call: &WindowCall<'_>, window: &Window) -> f64 {
         F::AvgOverTime => running::mean(&values),
         F::MinOverTime => extreme(window, |v, best| v < best).1,
         F::MaxOverTime => extreme(window, |v, best| v > best).1,
-        // The last of several equal ones.
+        // On ties the last sample wins.
         F::TsOfMinOverTime => extreme(window, |v, best| v <= best).0 as f64 / 1000.0,
         F::TsOfMaxOverTime => extreme(window, |v, best| v >= best).0 as f64 / 1000.0,
         F::StdvarOverTime => running::variance(&values),
@@ -71,7 +70,7 @@ fn of_floats(call: &WindowCall<'_>, window: &Window) -> f64 {
     }
 }
 
-/// Time and value of the best sample; anything is better than NaN.
+/// Returns the time and value of the extreme sample; any value replaces NaN.
 fn extreme(window: &Window, better: fn(f64, f64) -> bool) -> (i64, f64) {
     let mut best = (window.floats[0].t, window.floats[0].v);
     for p in &window.floats {
@@ -82,7 +81,7 @@ fn extreme(window: &Window, better: fn(f64, f64) -> bool) -> (i64, f64) {
     best
 }
 
-/// The median of the distances from the median.
+/// The median absolute deviation.
 fn median_deviation(values: &[f64]) -> f64 {
     if values.iter().any(|v| v.is_nan()) {
         return f64::NAN;

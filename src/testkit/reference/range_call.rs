@@ -1,9 +1,9 @@
 //! Functions of range vectors: one series, one window at a time.
 //!
-//! *Invariants:* an empty window yields nothing. All functions but `first_over_time` and `last_over_time` change the
-//! meaning of a series.
+//! *Invariants:* an empty window yields nothing. All functions except `first_over_time` and `last_over_time` drop the
+//! metric name.
 //!
-//! *Not here:* what single functions compute (`over_time`, `rate`, `extended`, `trend`).
+//! *Not here:* the individual functions (`over_time`, `rate`, `extended`, `trend`).
 
 use super::data::Window;
 use super::evaluator::{Evaluator, RangeSource};
@@ -21,13 +21,13 @@ pub(super) struct WindowCall<'a> {
     pub window: &'a Window,
     /// Values of the scalar arguments at the step.
     pub params: Vec<f64>,
-    /// Length of the window, milliseconds.
+    /// The window length in milliseconds.
     pub range: i64,
-    /// The step.
+    /// The time of the step.
     pub t: i64,
     /// Name of the series, for annotations.
     pub metric: &'a str,
-    /// Place of the first argument in the query.
+    /// The position of the first argument in the query text.
     pub span: Span,
     pub anchored: bool,
     pub smoothed: bool,
@@ -41,12 +41,12 @@ struct RangeArgument {
     reach: (i64, i64),
     anchored: bool,
     smoothed: bool,
-    /// Labels of `absent_over_time`.
+    /// The result labels for `absent_over_time`.
     absent: Labels,
 }
 
 impl Evaluator<'_> {
-    /// A call of a function of a range vector.
+    /// Evaluates a call of a range-vector function.
     pub fn range_call(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let (ast, function) = (self.ast, call.function.id);
         let is_range = |id: &ExprId| matches!(ast.expr(ast.unwrap_parens(*id)), Expr::Matrix(_) | Expr::Subquery(_));
@@ -130,7 +130,7 @@ impl Evaluator<'_> {
         Series { labels, dropped, samples }
     }
 
-    /// Metrics whose rate makes sense are named (or declared) as counters.
+    /// Adds an info annotation if `rate` or `increase` reads a metric that is not named or declared as a counter.
     fn note_maybe_no_counter(&mut self, function: FunctionName, labels: &Labels, samples: &Samples, span: Span) {
         let metric = labels.metric();
         let is_rate = matches!(function, FunctionName::Rate | FunctionName::Increase);
@@ -161,7 +161,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// `anchored` and `smoothed` make sense for some functions only.
+/// Rejects `anchored` and `smoothed` for functions that do not support them.
 fn check_modifiers(function: FunctionName, name: &str, argument: &RangeArgument) -> Result<(), Error> {
     use FunctionName as F;
     let is_rate = matches!(function, F::Rate | F::Increase | F::Delta);
@@ -176,14 +176,14 @@ fn check_modifiers(function: FunctionName, name: &str, argument: &RangeArgument)
     Ok(())
 }
 
-/// One series with 1 at the steps at which none of the others has a sample.
+/// Returns one series with the value 1 at every step where no input series has a sample.
 pub(super) fn absent(series: &[Series], labels: Labels, grid: StepGrid) -> Vec<Series> {
     let missing = |t: &i64| !series.iter().any(|s| s.samples.contains_key(t));
     let samples: Samples = grid.iter().filter(missing).map(|t| (t, Sample::Float(1.0))).collect();
     if samples.is_empty() { Vec::new() } else { vec![Series { labels, dropped: false, samples }] }
 }
 
-/// The labels for which a selector allows one value only; a second condition on a label removes it again.
+/// Returns the labels fixed by equality matchers. A further matcher on the same label removes it.
 pub(super) fn absent_labels(matchers: &[Matcher]) -> Labels {
     let mut builder = Labels::empty().to_builder();
     let mut seen: Vec<&str> = Vec::new();

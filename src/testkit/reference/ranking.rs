@@ -1,7 +1,7 @@
 //! Aggregations with a parameter: `topk bottomk limitk limit_ratio quantile count_values`.
 //!
-//! *Invariants:* the parameter may differ from step to step. Which of equal values `topk` keeps is decided as by the heap
-//! Prometheus uses, given the same order of series.
+//! *Invariants:* the parameter may differ from step to step. Given the same series order, `topk` breaks ties as
+//! Prometheus' heap does.
 //!
 //! *Not here:* plain aggregations (`aggregate`).
 
@@ -55,7 +55,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    /// Checks the parameters of all steps; `false` when nothing can be chosen on any.
+    /// Validates the parameter at every step. Returns `false` if no step can select anything.
     fn check_param(&mut self, op: AggregateOp, params: &BTreeMap<i64, f64>, span: Span) -> Result<bool, Error> {
         let any_nan = params.values().any(|v| v.is_nan());
         let max = params.values().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -87,7 +87,7 @@ impl Evaluator<'_> {
         Ok(true)
     }
 
-    /// The chosen ones of a group at one step.
+    /// Selects the members of a group at one step.
     fn choose(&mut self, op: AggregateOp, members: Vec<Element>, param: f64, most: usize, span: Span) -> Vec<Element> {
         let k = (param as i64).clamp(0, most as i64) as usize;
         match op {
@@ -187,14 +187,14 @@ impl Evaluator<'_> {
     }
 }
 
-/// The best elements so far, in a binary heap with the worst in front.
+/// The best elements so far, in a binary heap with the worst at the root.
 struct Heap {
     elements: Vec<(f64, Element)>,
     best_is_greatest: bool,
 }
 
 impl Heap {
-    /// Whether one is worse than another; NaN is worse than anything, itself included.
+    /// Whether `a` ranks below `b`. NaN ranks below everything, itself included.
     fn is_worse(&self, a: f64, b: f64) -> bool {
         a.is_nan() || if self.best_is_greatest { a < b } else { a > b }
     }
@@ -232,7 +232,7 @@ impl Heap {
         }
     }
 
-    /// Best first, NaN last; equal ones in the order of the heap.
+    /// Sorts best first and NaN last; ties stay in heap order.
     fn best_first(mut self) -> Vec<Element> {
         let greatest = self.best_is_greatest;
         self.elements.sort_by(|(a, _), (b, _)| best_first(*a, *b, greatest));
@@ -251,7 +251,8 @@ pub(super) fn best_first(a: f64, b: f64, greatest: bool) -> std::cmp::Ordering {
     })
 }
 
-/// Whether `limit_ratio` takes a series: a hash of its labels lies in the first (or, with a negative ratio, last) part.
+/// Whether `limit_ratio` keeps a series: its label hash lies in the first (for a negative ratio, last) part of the
+/// range.
 fn is_in_ratio(ratio: f64, labels: &Labels) -> bool {
     let mut bytes = Vec::new();
     for part in labels.iter().flat_map(|(name, value)| [name, value]) {

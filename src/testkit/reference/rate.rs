@@ -1,7 +1,7 @@
 //! `rate`, `increase`, `delta`, `irate`, `idelta`, `resets`, `changes`.
 //!
-//! *Invariants:* a counter begins anew where its value falls or its start timestamp says so. Floats and native histograms
-//! in one window have no rate. Rates of histograms are gauges.
+//! *Invariants:* a counter resets where its value decreases or its start timestamp indicates a restart. A window that
+//! mixes floats and native histograms has no rate. Rates of histograms are gauges.
 //!
 //! *Not here:* `anchored` and `smoothed` (`extended`).
 
@@ -15,8 +15,8 @@ use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
 use crate::promql::signature::FunctionName;
 
-/// Whether a start timestamp says that the counter began anew between two samples. A start at the very time of the
-/// previous sample does so only if that one's start is known: then samples are deltas, else the start is not known.
+/// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time counts
+/// only if that sample's start is known, which means the samples are deltas; otherwise it denotes an unknown start.
 fn start_says_reset((start_before, t_before): (i64, i64), (start, t): (i64, i64)) -> bool {
     if start == 0 || start >= t || start < t_before {
         return false;
@@ -25,7 +25,7 @@ fn start_says_reset((start_before, t_before): (i64, i64), (start, t): (i64, i64)
     start > t_before || known_before
 }
 
-/// Whether a sample is said to have started before the previous one was taken, though not at its start.
+/// Whether `start` precedes the previous sample's time and differs from that sample's start.
 fn start_overlaps((start_before, t_before): (i64, i64), start: i64) -> bool {
     start != 0 && start < t_before && start != start_before
 }
@@ -38,7 +38,7 @@ fn histogram_resets(a: &HistogramPoint, b: &HistogramPoint) -> bool {
     start_says_reset((a.start, a.t), (b.start, b.t)) || is_reset(&b.h, &a.h)
 }
 
-/// When samples of a window were taken: first, last, and how many.
+/// The first and last timestamp of a window's samples, and their number.
 struct Taken {
     first: i64,
     last: i64,
@@ -71,7 +71,7 @@ impl Evaluator<'_> {
         }
         let taken = Taken { first: first.t, last: last.t, count: points.len() };
         if is_counter && starts_inside(window, first.start, first.t) {
-            // At its start the counter stood at zero.
+            // The counter was zero at its start timestamp.
             return Some(Sample::Float((increase + first.v) * factor_from_start(call, &taken, first.start)));
         }
         let zero = (is_counter && increase > 0.0 && first.v >= 0.0).then(|| first.v / increase);
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
         if is_counter && points.iter().any(gauge) {
             self.notes.warning(call.span, notes::not_a_counter(call.metric));
         }
-        // A reset right after the first sample makes its layout unimportant.
+        // After a reset at the second sample, the bucket layout of the first is irrelevant.
         let mut base = (*first.h).clone();
         if is_counter && histogram_resets(first, &points[1]) {
             base = empty_like(&points[1].h);
@@ -152,12 +152,11 @@ impl Evaluator<'_> {
         Some(increase)
     }
 
-    /// Adds a histogram; `None` where that is impossible. What is to be said about it is said.
+    /// Adds a histogram and records annotations. Returns `None` if it is incompatible.
     pub(super) fn add_histogram(&mut self, call: &WindowCall<'_>, to: &mut Apart, h: &Histogram) -> Option<()> {
         self.put_histogram(call, to, h, 1.0, Doing::Addition)
     }
 
-    /// Subtracts a histogram.
     pub(super) fn subtract_histogram(&mut self, call: &WindowCall<'_>, from: &mut Apart, h: &Histogram) -> Option<()> {
         self.put_histogram(call, from, h, -1.0, Doing::Subtraction)
     }
@@ -219,7 +218,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// `resets` and `changes`: how many neighbours differ. A float next to a histogram is both.
+    /// `resets` and `changes`: counts transitions between adjacent samples. A change of sample type counts as both.
     pub(super) fn transitions(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         let mut points = call.window.points();
         if call.anchored {
@@ -242,19 +241,19 @@ impl Evaluator<'_> {
     }
 }
 
-/// A histogram without observations that goes together with `h`.
+/// Returns an empty histogram compatible with `h`.
 fn empty_like(h: &Histogram) -> Histogram {
     Histogram { schema: h.schema, custom_values: h.custom_values.clone(), ..Histogram::default() }
 }
 
-/// Whether the counter is known to have started inside of the window.
+/// Whether the counter is known to have started inside the window.
 fn starts_inside(window: &Window, start: i64, first: i64) -> bool {
     start != 0 && start > window.start && start < first
 }
 
-/// What the increase between first and last sample is multiplied with: it is taken to go on to the edges of the window
-/// if they are not much further away than samples are from each other, else for half that distance; but never beyond the
-/// time at which the counter was zero, which is `zero` times the sampled interval before the first sample.
+/// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation reaches a window
+/// edge if it is within 1.1 average sample intervals, and half an interval otherwise. It never passes the counter's
+/// zero point, which lies `zero` times the sampled duration before the first sample.
 fn factor(call: &WindowCall<'_>, taken: &Taken, zero: Option<f64>) -> Option<f64> {
     if taken.count < 2 {
         return None;
@@ -274,10 +273,10 @@ fn factor(call: &WindowCall<'_>, taken: &Taken, zero: Option<f64>) -> Option<f64
     Some(per_second(call, (sampled + to_start + to_end) / sampled))
 }
 
-/// The same when the counter is known to have started at zero inside of the window.
+/// Like `factor`, for a counter known to have started at zero inside the window.
 fn factor_from_start(call: &WindowCall<'_>, taken: &Taken, start: i64) -> f64 {
     let between = (taken.last - taken.first) as f64 / 1000.0;
-    // A single sample says nothing about the distance of samples.
+    // A single sample gives no sample interval.
     let average = if taken.count > 1 { between / (taken.count - 1) as f64 } else { 0.0 };
     let gap = (call.window.end - taken.last) as f64 / 1000.0;
     let to_end = if gap >= average * 1.1 { average / 2.0 } else { gap };

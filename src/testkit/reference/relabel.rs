@@ -17,7 +17,7 @@ use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
 impl Evaluator<'_> {
-    /// A string argument; as a label name it must not be empty.
+    /// Evaluates a string argument. A label name must not be empty.
     fn label_text(&mut self, id: ExprId, what: &str, is_name: bool) -> Result<String, Error> {
         let bytes = self.text(id, StepGrid::instant(0))?;
         match std::str::from_utf8(&bytes) {
@@ -81,7 +81,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Puts a value into a label of every series that has one to put; a name written so is there to stay.
+/// Sets `target` on every series for which `value_of` returns a value. Setting the name cancels its pending removal.
 fn write_label(
     mut series: Vec<Series>,
     target: &str,
@@ -104,7 +104,7 @@ fn only(series: &Series) -> f64 {
     }
 }
 
-/// The order by the values of some labels, then by all of them.
+/// Orders by the values of the named labels, then by all labels.
 fn by_labels(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
     let differing = names.iter().map(|name| (a.get(name), b.get(name))).find(|(x, y)| x != y);
     match differing {
@@ -113,7 +113,7 @@ fn by_labels(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
     }
 }
 
-/// The order of different texts in which runs of digits count as numbers.
+/// Compares two different strings in natural order: runs of digits compare as numbers.
 fn natural(a: &str, b: &str) -> Ordering {
     let (mut x, mut y) = (runs(a).into_iter(), runs(b).into_iter());
     loop {
@@ -134,7 +134,7 @@ fn natural(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Runs of digits and of anything else.
+/// Splits text into runs of digits and non-digits.
 fn runs(text: &str) -> Vec<&str> {
     let mut out = Vec::new();
     let mut rest = text;

@@ -1,10 +1,10 @@
-//! Sums and means of floats that lose no low bits (Neumaier).
+//! Compensated (Neumaier) sums and means of floats.
 //!
 //! *Invariants:* the order of operations is that of Prometheus' `kahansum`, so that results agree to the last bit.
 //!
 //! *Not here:* native histograms (`native`).
 
-/// A running sum with what its additions lost.
+/// A running sum with its accumulated rounding error.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Sum {
     pub value: f64,
@@ -12,7 +12,6 @@ pub(super) struct Sum {
 }
 
 impl Sum {
-    /// Adds one number.
     pub fn add(self, v: f64) -> Self {
         let value = self.value + v;
         if value.is_infinite() {
@@ -22,13 +21,12 @@ impl Sum {
         Self { value, lost: self.lost + lost }
     }
 
-    /// The sum.
     pub fn total(self) -> f64 {
         self.value + self.lost
     }
 }
 
-/// The mean: the sum divided by the count as long as the sum is finite; from there on the mean is moved by each number.
+/// Returns the sum divided by the count, switching to an incremental mean if the sum overflows.
 pub(super) fn mean(values: &[f64]) -> f64 {
     let mut sum = Sum { value: values.first().copied().unwrap_or(f64::NAN), lost: 0.0 };
     let mut moving: Option<Sum> = None;
@@ -52,7 +50,7 @@ pub(super) fn mean(values: &[f64]) -> f64 {
     moving.map_or(sum.value / count + sum.lost / count, Sum::total)
 }
 
-/// The variance, by Welford with compensation.
+/// Welford's variance, with compensated summation.
 pub(super) fn variance(values: &[f64]) -> f64 {
     let (mut mean, mut squares) = (Sum::default(), Sum::default());
     for (i, v) in values.iter().enumerate() {
@@ -63,7 +61,7 @@ pub(super) fn variance(values: &[f64]) -> f64 {
     squares.total() / values.len() as f64
 }
 
-/// The `q`-quantile: on the line between the two nearest of the sorted values; NaN counts as the least.
+/// Returns the `q`-quantile, interpolated between the two nearest sorted values. NaN sorts first.
 pub(super) fn quantile(q: f64, values: &[f64]) -> f64 {
     if values.is_empty() || q.is_nan() {
         return f64::NAN;

@@ -1,6 +1,6 @@
 //! `deriv`, `predict_linear`, `double_exponential_smoothing`.
 //!
-//! *Invariants:* two floats are needed; native histograms are passed over.
+//! *Invariants:* at least two floats are needed; native histograms are skipped.
 //!
 //! *Not here:* rates (`rate`).
 
@@ -14,7 +14,6 @@ use crate::promql::exec::error::Error;
 use crate::promql::signature::FunctionName;
 
 impl Evaluator<'_> {
-    /// A trend over one window.
     pub(super) fn trend(&mut self, call: &WindowCall<'_>) -> Result<Option<Sample>, Error> {
         let floats = &call.window.floats;
         if call.function == FunctionName::DoubleExponentialSmoothing {
@@ -28,7 +27,7 @@ impl Evaluator<'_> {
             return Ok(None);
         }
         Ok(Some(Sample::Float(match call.function {
-            // A time near the samples, so that the products stay small.
+            // An origin near the samples keeps the products small.
             FunctionName::Deriv => least_squares(floats, floats[0].t).0,
             FunctionName::PredictLinear => {
                 let (slope, intercept) = least_squares(floats, call.t);
@@ -65,7 +64,7 @@ fn least_squares(points: &[FloatPoint], origin: i64) -> (f64, f64) {
     (slope, sum_y / n - slope * sum_x / n)
 }
 
-/// Holt's smoothing: the value and the trend each move a part of the way to what the next sample says.
+/// Holt's linear smoothing: each sample moves the level and the trend by their respective factors.
 fn smoothed(points: &[FloatPoint], smoothing: f64, trend_factor: f64) -> f64 {
     let mut before = 0.0;
     let mut value = points[0].v;

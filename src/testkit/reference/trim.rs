@@ -1,7 +1,7 @@
 //! `h </ v` and `h >/ v`: a native histogram without the observations above (or below) a value.
 //!
-//! *Invariants:* a bucket across the value keeps the share that quantiles would find on its side, and its observations
-//! count for the sum as in the middle of what is left. A histogram that loses nothing stays as it is.
+//! *Invariants:* a bucket containing the value is split by the same interpolation as for quantiles, and contributes to
+//! the sum at the midpoint of the remaining part. A histogram that loses no observations is unchanged.
 //!
 //! *Not here:* quantiles (`native`).
 
@@ -9,7 +9,7 @@ use super::apart::Apart;
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, buckets};
 
-/// How a bucket is divided.
+/// The interpolation used to split a bucket.
 #[derive(Clone, Copy, PartialEq)]
 enum Scale {
     /// The zero bucket and custom ones.
@@ -36,7 +36,7 @@ pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
     out.positive = positive.iter().map(|b| keep(b, scale)).collect();
     out.negative = negative.iter().map(|b| keep(b, Scale::Negative)).collect();
     if h.zero_count > 0.0 {
-        // Where in a zero bucket something that is no number lies is no number either; other buckets lose everything.
+        // Trimming at NaN makes the zero count NaN and empties all other buckets.
         let zero = zero_bucket(h);
         out.zero_count = if at.is_nan() {
             keep(&Bucket { count: f64::NAN, ..zero }, Scale::Linear)
@@ -51,7 +51,7 @@ pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
     Apart::of(&out).whole()
 }
 
-/// The zero bucket; of a histogram with one side only, the half on that side.
+/// Returns the zero bucket; for a one-sided histogram, only the half on that side.
 fn zero_bucket(h: &Histogram) -> Bucket {
     let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
     let (positive, negative) = (any(&h.positive), any(&h.negative));
@@ -60,7 +60,7 @@ fn zero_bucket(h: &Histogram) -> Bucket {
     Bucket { lower, upper, lower_inclusive: true, upper_inclusive: true, count: h.zero_count }
 }
 
-/// The buckets of both sides in the order of their counts.
+/// Returns the positive and negative buckets in storage order.
 fn sides(h: &Histogram) -> (Vec<Bucket>, Vec<Bucket>) {
     if h.is_custom() {
         return (buckets(h), Vec::new());
@@ -73,7 +73,7 @@ fn sides(h: &Histogram) -> (Vec<Bucket>, Vec<Bucket>) {
     (buckets(&positive), descending)
 }
 
-/// What is kept of a bucket, and the value in its middle.
+/// Returns the remaining count of a bucket and the midpoint of the remaining part.
 fn cut(b: &Bucket, at: f64, upper: bool, scale: Scale) -> (f64, f64) {
     if at.is_nan() {
         return if b.count.is_nan() { (f64::NAN, f64::NAN) } else { (0.0, 0.0) };
@@ -104,7 +104,7 @@ fn position(b: &Bucket, v: f64, scale: Scale) -> f64 {
     (of(v) - of(b.lower)) / (of(b.upper) - of(b.lower))
 }
 
-/// An endless custom bucket of which what lies above `at` is to go.
+/// Trims the observations above `at` from an unbounded custom bucket.
 fn cut_endless_above(b: &Bucket, at: f64) -> (f64, f64) {
     let all = (
         b.count,
@@ -122,7 +122,7 @@ fn cut_endless_above(b: &Bucket, at: f64) -> (f64, f64) {
     if b.upper == f64::INFINITY || at == f64::NEG_INFINITY {
         return (0.0, 0.0);
     }
-    // The lowest bucket begins at zero if it can; else nothing is known but that all of it may lie below.
+    // The lowest bucket starts at zero if its bound is positive; otherwise all of it may lie below `at`.
     match (b.upper > 0.0, at >= 0.0) {
         (true, true) => (b.count * at / b.upper, at / 2.0),
         (true, false) => (0.0, 0.0),
@@ -130,13 +130,13 @@ fn cut_endless_above(b: &Bucket, at: f64) -> (f64, f64) {
     }
 }
 
-/// An endless custom bucket of which what lies below `at` is to go.
+/// Trims the observations below `at` from an unbounded custom bucket.
 fn cut_endless_below(b: &Bucket, at: f64) -> (f64, f64) {
     if at == f64::NEG_INFINITY {
         return (b.count, if b.lower == f64::NEG_INFINITY { b.upper } else { b.lower });
     }
     if b.lower != f64::NEG_INFINITY {
-        // The highest bucket may lie above `at` as a whole.
+        // All of the highest bucket may lie above `at`.
         return if at == f64::INFINITY { (0.0, 0.0) } else { (b.count, at.max(b.lower)) };
     }
     if at >= 0.0 && b.upper > at && b.upper != f64::INFINITY {

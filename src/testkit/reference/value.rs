@@ -1,4 +1,4 @@
-//! What expressions yield: series of samples by step.
+//! Expression values: series of samples by step.
 //!
 //! *Invariants:* a series has samples only at steps of the grid it was evaluated on (a range vector at its own times).
 //!
@@ -11,7 +11,7 @@ use crate::promql::exec::error::Error;
 
 pub(super) use crate::promql::exec::column::Sample;
 
-/// Samples by time, milliseconds.
+/// Samples by timestamp in milliseconds.
 pub(super) type Samples = BTreeMap<i64, Sample>;
 
 /// A series of an instant vector over all steps of a query.
@@ -29,7 +29,7 @@ pub(super) struct Element {
     pub labels: Labels,
     pub dropped: bool,
     pub sample: Sample,
-    /// Which series of the operand it stems from: results keep the order of the series they are made of.
+    /// The index of the operand series it derives from; results keep that order.
     pub from: usize,
 }
 
@@ -38,11 +38,10 @@ pub(super) struct Element {
 pub(super) enum Value {
     /// A number for each step.
     Scalar(BTreeMap<i64, f64>),
-    /// Bytes.
     Text(Box<[u8]>),
     /// An instant vector for each step.
     Vector(Vec<Series>),
-    /// A range vector: only as the answer of an instant query.
+    /// A range vector, only as the result of an instant query.
     Matrix(Vec<Series>),
 }
 
@@ -55,8 +54,8 @@ pub(super) fn at(series: &[Series], t: i64) -> Vec<Element> {
     series.iter().enumerate().filter_map(element).collect()
 }
 
-/// Puts the instant vectors of several steps together: elements of equal labels are one series. Twice the same labels at
-/// one step is an error. A single step stays as it is, in the order of its elements too.
+/// Assembles per-step vectors into series by label set. Duplicate label sets at one step are an error. A single step
+/// keeps its element order, and its duplicates unless `equal_labels_fail` is set.
 pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) -> Result<Vec<Series>, Error> {
     let single = steps.len() == 1;
     let mut out: Vec<(usize, Series)> = Vec::new();
@@ -80,7 +79,7 @@ pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) 
     Ok(out.into_iter().map(|(_, series)| series).collect())
 }
 
-/// The value of one step on all steps.
+/// Repeats the value of one step at all steps.
 pub(super) fn repeated(once: Value, grid: StepGrid) -> Value {
     match once {
         Value::Scalar(steps) => match steps.into_values().next() {
@@ -99,7 +98,7 @@ pub(super) fn repeated(once: Value, grid: StepGrid) -> Value {
     }
 }
 
-/// Makes one series of those with equal labels; an error where two of them have a sample at the same time.
+/// Merges series with equal labels. Fails if two of them have a sample at the same time.
 pub(super) fn merge(series: Vec<Series>) -> Result<Vec<Series>, Error> {
     let mut out: Vec<Series> = Vec::new();
     for s in series {
@@ -122,7 +121,7 @@ pub(super) fn check_distinct(series: &[Series]) -> Result<(), Error> {
     if (0..series.len()).any(equal) { Err(Error::same_labels()) } else { Ok(()) }
 }
 
-/// Whether a label tells what metric a series is of: its name, type or unit.
+/// Whether a label is the metric's name, type or unit.
 pub(super) fn is_metadata(name: &str) -> bool {
     name == METRIC_NAME || name == "__type__" || name == "__unit__"
 }

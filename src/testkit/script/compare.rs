@@ -1,4 +1,4 @@
-//! Whether results are as a script expects them.
+//! Compares query results with a script's expectations.
 //!
 //! *Invariants:* the tolerances are those of `promqltest`.
 //!
@@ -57,7 +57,6 @@ fn check_sample(labels: &Labels, want: &Written, got: &Sample) -> Result<(), Str
     if same { Ok(()) } else { Err(format!("expected {:?} for {labels} but got {got:?}", want.point)) }
 }
 
-/// Compares an instant vector.
 pub fn check_vector(eval: &Eval, got: &[InstantSample], ordered: bool) -> Result<(), String> {
     for (at, sample) in got.iter().enumerate() {
         let position = eval.series.iter().position(|s| s.labels == sample.labels);
@@ -77,7 +76,6 @@ pub fn check_vector(eval: &Eval, got: &[InstantSample], ordered: bool) -> Result
     }
 }
 
-/// Compares a matrix.
 pub fn check_matrix(want: &[ExpectedSeries], got: &[RangeSeries], grid: StepGrid) -> Result<(), String> {
     check_sorted(got)?;
     let got_by: BTreeMap<&Labels, &RangeSeries> = got.iter().map(|s| (&s.labels, s)).collect();
@@ -96,7 +94,7 @@ pub fn check_matrix(want: &[ExpectedSeries], got: &[RangeSeries], grid: StepGrid
     }
 }
 
-/// A matrix is sorted by labels.
+/// Checks that a matrix is sorted by labels.
 pub fn check_sorted(got: &[RangeSeries]) -> Result<(), String> {
     if got.is_sorted_by(|a, b| a.labels < b.labels) { Ok(()) } else { Err("series are not sorted".into()) }
 }
@@ -125,7 +123,7 @@ fn check_series(want: &ExpectedSeries, got: &RangeSeries, grid: StepGrid) -> Res
     }
 }
 
-/// Compares annotations, as they are shown for `query`.
+/// Compares annotations as rendered for `query`.
 pub fn check_annotations(eval: &Eval, query: &str, got: &Annotations) -> Result<(), String> {
     check_severity(&eval.warn, "warning", &got.render(Severity::Warning, query, 0))?;
     check_severity(&eval.info, "info", &got.render(Severity::Info, query, 0))
@@ -150,7 +148,7 @@ fn check_severity(want: &Expected, word: &str, got: &[String]) -> Result<(), Str
     }
 }
 
-/// Compares a value as the eval's own command yields it.
+/// Compares the result of the eval as written, not of its range-query variant.
 pub fn check_value(eval: &Eval, got: &QueryValue) -> Result<(), String> {
     if let Some(want) = &eval.string {
         return match got {

@@ -1,6 +1,6 @@
-//! Test scripts of PromQL (`.test` files of Prometheus' `promqltest`): reading, running, comparing.
+//! Parses and runs PromQL test scripts (the `.test` files of Prometheus' `promqltest`).
 //!
-//! *Invariants:* an eval passes or fails on its own; a script that cannot be read fails as a whole.
+//! *Invariants:* each eval passes or fails independently; a parse error fails the entire script.
 //!
 //! *Not here:* the scripts (shared test data), which of them have to pass (`tests/promql_conformance.rs`).
 

@@ -1,6 +1,6 @@
-//! Classic histograms of a load as native ones with custom buckets.
+//! Converts the classic histograms of a `load` to native histograms with custom buckets.
 //!
-//! *Invariants:* buckets must ascend and end in the count; anything else fails the load.
+//! *Invariants:* buckets must be cumulative and end at the total count; otherwise the load fails.
 //!
 //! *Not here:* storing (`run`).
 
@@ -21,7 +21,7 @@ struct Classic {
     sum: f64,
 }
 
-/// Labels, timestamps and histograms of everything that ends in `_bucket`, `_count` or `_sum`.
+/// Builds labels, timestamps and histograms from all `_bucket`, `_count` and `_sum` series.
 pub fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> {
     let mut found: BTreeMap<Labels, BTreeMap<i64, Classic>> = BTreeMap::new();
     for series in &load.series {
@@ -69,7 +69,7 @@ fn build(mut classic: Classic) -> Result<Histogram, String> {
     let count = classic.count.or(classic.infinite).unwrap_or(top);
     let infinite = classic.infinite.unwrap_or(count);
     if infinite != count {
-        return Err(format!("count {count} is not that of the +Inf bucket, {infinite}"));
+        return Err(format!("count {count} differs from the +Inf bucket, {infinite}"));
     }
     let (mut before, mut counts) = (0.0, Vec::new());
     for v in classic.buckets.iter().map(|b| b.1).chain([infinite]) {

@@ -1,8 +1,8 @@
-//! Test scripts: text to commands.
+//! Parses test scripts into commands.
 //!
-//! *Invariants:* the whole script is read before anything runs; an error names its line.
+//! *Invariants:* the entire script is parsed before anything runs; an error names its line.
 //!
-//! *Not here:* values (`values`), running (`run`).
+//! *Not here:* sample notation (`promql::series_values`), running (`run`).
 //!
 //! The language is that of Prometheus' `promqltest`.
 
@@ -13,61 +13,52 @@ use crate::model::{Labels, StepGrid};
 use crate::promql::parse_metric;
 use crate::promql::series_values::{Written, parse_starts, parse_values};
 
-/// A command and the line it begins on, from 1.
+/// A command and the 1-based line it begins on.
 #[derive(Debug, Clone)]
 pub struct Command {
-    /// Line.
     pub line: usize,
-    /// What to do.
     pub kind: Kind,
 }
 
-/// What to do.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    /// Forget all series.
+    /// Deletes all series.
     Clear,
-    /// Store series.
     Load(Load),
-    /// Evaluate a query and compare.
+    /// Evaluates a query and checks the result.
     Eval(Box<Eval>),
 }
 
-/// Series to store.
 #[derive(Debug, Clone, Default)]
 pub struct Load {
-    /// Distance of samples, milliseconds.
+    /// The sample interval in milliseconds.
     pub step: i64,
     /// Also store classic histograms as native ones with custom buckets.
     pub with_nhcb: bool,
-    /// Series; a later one of the same labels replaces an earlier one.
+    /// A later series with the same labels replaces an earlier one.
     pub series: Vec<LoadSeries>,
 }
 
-/// A series to store.
 #[derive(Debug, Clone)]
 pub struct LoadSeries {
-    /// Labels.
     pub labels: Labels,
-    /// Samples by step.
+    /// One entry per step; `None` is a gap.
     pub points: Vec<Option<Written>>,
-    /// Start timestamps relative to samples, milliseconds; empty where none are written.
+    /// Start timestamps in milliseconds relative to the samples; empty if the script gives none.
     pub starts: Vec<Option<i64>>,
 }
 
-/// What an annotation or error text must look like.
+/// A pattern for an annotation or error message.
 #[derive(Debug, Clone)]
 pub enum Pattern {
-    /// Any text.
     Any,
-    /// This text.
+    /// Matches exactly this text.
     Text(String),
-    /// A text in which this is found.
+    /// Matches anywhere in the text.
     Regex(Regex),
 }
 
 impl Pattern {
-    /// Whether a text is as expected.
     pub fn matches(&self, text: &str) -> bool {
         match self {
             Self::Any => !text.contains('\n'),
@@ -80,58 +71,48 @@ impl Pattern {
 /// Expected annotations of one severity.
 #[derive(Debug, Clone, Default)]
 pub struct Expected {
-    /// Each must be there, and no other.
+    /// Each pattern must match an annotation, and each annotation a pattern.
     pub some: Vec<Pattern>,
-    /// None may be there.
+    /// No annotation is allowed.
     pub none: bool,
-    /// At least one must be there (`eval_warn`).
+    /// At least one annotation is required (`eval_warn`).
     pub any: bool,
 }
 
 /// A series of an expected result.
 #[derive(Debug, Clone)]
 pub struct ExpectedSeries {
-    /// Labels.
     pub labels: Labels,
-    /// Values by step.
+    /// One entry per step; `None` is a gap.
     pub points: Vec<Option<Written>>,
 }
 
 /// When a query is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum When {
-    /// Once, milliseconds.
+    /// The evaluation time in milliseconds.
     Instant(i64),
-    /// On steps.
     Range(StepGrid),
 }
 
-/// A query and what is expected of it.
+/// A query and its expected result.
 #[derive(Debug, Clone)]
 pub struct Eval {
-    /// When.
     pub when: When,
-    /// The query.
     pub query: String,
     /// The order of series matters.
     pub ordered: bool,
-    /// It must fail, with one of these texts.
+    /// If not empty, the query must fail with a message that matches all of these.
     pub fail: Vec<Pattern>,
-    /// Warnings.
     pub warn: Expected,
-    /// Infos.
     pub info: Expected,
-    /// Series.
     pub series: Vec<ExpectedSeries>,
-    /// A number.
     pub scalar: Option<f64>,
-    /// A string.
     pub string: Option<Vec<u8>>,
     /// The result is a range vector with these timestamps.
     pub matrix: Option<StepGrid>,
 }
 
-/// Reads a script.
 pub fn parse_script(text: &str) -> Result<Vec<Command>, String> {
     let lines: Vec<&str> = text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
     let (mut out, mut at) = (Vec::new(), 0);
@@ -179,7 +160,7 @@ fn parse_load(lines: &[&str]) -> Result<Load, String> {
         let points = parse_values(&line[end..])?;
         let starts = match starts.take() {
             Some((of, starts)) if of == labels && starts.len() == points.len() => starts,
-            Some(_) => return Err(format!("start timestamps do not fit the samples of {labels}")),
+            Some(_) => return Err(format!("start timestamps do not match the samples of {labels}")),
             None => Vec::new(),
         };
         load.series.retain(|s| s.labels != labels);
@@ -188,7 +169,7 @@ fn parse_load(lines: &[&str]) -> Result<Load, String> {
     Ok(load)
 }
 
-/// The metric in front of a line's values. `{{` begins a histogram, which a metric parser would take for a label list.
+/// Parses the metric before a line's values. Stops at `{{`, which begins a histogram rather than a label list.
 fn metric(line: &str) -> Result<(Labels, usize), String> {
     let blank = |at: &usize| line[..*at].ends_with(char::is_whitespace);
     let end = line.match_indices("{{").map(|(at, _)| at).find(blank).unwrap_or(line.len());
@@ -308,7 +289,7 @@ fn bare_number(line: &str) -> Option<f64> {
 /// The text of a Go string literal.
 fn unquote(text: &str) -> Result<Vec<u8>, String> {
     use crate::promql::ast::Expr;
-    // A string literal is a query of its own.
+    // A string literal is itself a valid query.
     let ast = crate::promql::parse(text, crate::promql::ParseOptions::all()).map_err(|e| e.to_string())?;
     match ast.expr(ast.root) {
         Expr::String(bytes) => Ok(bytes.to_vec()),

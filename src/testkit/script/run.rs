@@ -23,15 +23,14 @@ use crate::promql::{ParseOptions, parse};
 /// The outcome of one eval.
 #[derive(Debug, Clone)]
 pub struct Outcome {
-    /// Line of the eval, from 1.
+    /// The 1-based line of the eval.
     pub line: usize,
-    /// Its query.
     pub query: String,
-    /// What went wrong.
+    /// The failure, or `None` if the eval passed.
     pub error: Option<String>,
 }
 
-/// How scripts are run by default: as upstream's own tests run them.
+/// Returns the engine options that upstream's own tests use.
 pub fn options() -> EngineOptions {
     EngineOptions {
         delayed_name_removal: true,
@@ -41,15 +40,15 @@ pub fn options() -> EngineOptions {
     }
 }
 
-/// Where loads go.
+/// The destination of `load` commands.
 pub trait Storage {
-    /// Forgets everything.
+    /// Deletes all series.
     fn clear(&mut self);
 
-    /// Appends a sample with its start timestamp (0 is none); the error says why it is refused.
+    /// Appends a sample with its start timestamp (0 if unknown), or returns why it was rejected.
     fn append(&mut self, labels: &Labels, t: i64, start: i64, point: &Point) -> Result<(), String>;
 
-    /// All samples of a load are appended.
+    /// Called after the last sample of a load.
     fn commit(&mut self) -> Result<(), String>;
 }
 
@@ -67,22 +66,22 @@ impl Storage for MemorySource {
     }
 }
 
-/// Something that answers queries; an error is the text of one of the query.
+/// A query evaluator; `Err` holds the query's error message.
 pub type Evaluate<'a, S> = &'a dyn Fn(&S, &Ast, Times) -> Result<QueryResult, String>;
 
-/// Runs a script against the engine; an error is one of the script itself.
+/// Runs a script against the engine. `Err` means that the script itself is invalid.
 pub fn run_script(text: &str, options: EngineOptions) -> Result<Vec<Outcome>, String> {
     let evaluate = |source: &MemorySource, ast: &Ast, times| query(&Engine::new(options), source, ast, times);
     run_script_with(text, &evaluate)
 }
 
-/// Runs a script against any evaluator; an error is one of the script itself.
+/// Runs a script against any evaluator. `Err` means that the script itself is invalid.
 pub fn run_script_with(text: &str, evaluate: Evaluate<'_, MemorySource>) -> Result<Vec<Outcome>, String> {
     run(text, &mut MemorySource::new(), Runner { evaluate, variants: true })
 }
 
-/// Runs a script against the engine over any storage, each eval as it is written, on one thread and on four, which must
-/// agree bit for bit; an error is one of the script itself.
+/// Runs a script against the engine over any storage. Each eval runs as written, on one thread and on four, and the
+/// results must agree bit for bit. `Err` means that the script itself is invalid.
 pub fn run_script_on<S: Storage + Source>(
     text: &str,
     options: EngineOptions,
@@ -91,10 +90,10 @@ pub fn run_script_on<S: Storage + Source>(
     let evaluate = |source: &S, ast: &Ast, times| {
         let alone = query(&Engine::new(options), source, ast, times);
         let helped = query(&Engine::new(options).with_helpers(Helpers::eager(3)), source, ast, times);
-        // Every float prints as itself; NaN does not equal itself.
+        // Compare the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
         match format!("{alone:?}") == format!("{helped:?}") {
             true => alone,
-            false => Err(format!("one thread answers {alone:?}, four answer {helped:?}")),
+            false => Err(format!("one thread returns {alone:?}, four return {helped:?}")),
         }
     };
     run(text, storage, Runner { evaluate: &evaluate, variants: false })
@@ -177,7 +176,7 @@ impl<S> Runner<'_, S> {
         check_value(eval, &result.value)
     }
 
-    /// The query as a range query around its time: the step in the middle must be as expected.
+    /// Runs the query as a range query around `t` and checks the middle step.
     fn check_as_range(&self, eval: &Eval, source: &S, ast: &Ast, t: i64) -> Result<(), String> {
         let query_context = ["start()", "end()", "range()", "step()"];
         let excluded = eval.matrix.is_some() || eval.string.is_some() || !eval.fail.is_empty();
@@ -221,7 +220,7 @@ fn check_failure(eval: &Eval, result: Result<QueryResult, String>) -> Result<Opt
     }
 }
 
-/// The query with its time pinned at every selector; `None` where a function of the step itself forbids it.
+/// Pins every selector to `t`. Returns `None` if the query calls a function that depends on the evaluation time.
 fn pin(ast: &Ast, t: i64) -> Option<Ast> {
     let forbidden = |e: &Expr| matches!(e, Expr::Call(c) if depends_on_time(c.function.id));
     if ast.post_order(ast.root).iter().any(|id| forbidden(ast.expr(*id))) {

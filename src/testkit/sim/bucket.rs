@@ -1,9 +1,9 @@
-//! The bucket: one for all nodes, in memory. To each process it is far away, and may refuse or lose an answer.
+//! The simulated bucket: in memory and shared by all nodes, with latency, failed requests and lost responses.
 //!
-//! *Invariants:* a process that is dead changes nothing more. Planted mistakes are made here, so that the code under test
-//! stays as it is: a put that is answered before it has happened is, from outside, a commit that does not wait for it.
+//! *Invariants:* a dead process cannot change it. Planted mistakes are injected here so that the code under test stays
+//! unchanged: a put acknowledged early is indistinguishable from a commit that does not wait for the upload.
 //!
-//! *Not here:* when it refuses (`faults`).
+//! *Not here:* the fault schedule (`faults`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use crate::env::Rng;
 use crate::store::faulty::{Fault, Faulty, Op};
 use crate::store::{Bucket, Metrics, Tables};
 
-/// Longest way to the bucket, microseconds, unless it is slow.
+/// The maximum latency of a healthy bucket, in microseconds.
 pub(super) const NEAR_US: u64 = 5_000;
-/// By how much a put comes too late that was answered before it happened.
+/// The delay before a put that was acknowledged early takes effect.
 const TOO_LATE: Duration = Duration::from_secs(2);
 
-/// The bucket and how it is.
+/// The bucket and its current faults.
 pub(super) struct SimBucket {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// Of a thousand requests.
+    /// Failed requests per thousand.
     pub(super) refused: AtomicU64,
-    /// Longest way to it, microseconds.
+    /// The maximum latency in microseconds.
     pub(super) way_us: AtomicU64,
-    /// When objects were written, Unix milliseconds: what is removed depends on that.
+    /// Modification times in Unix milliseconds, on which deletion depends.
     written: Mutex<BTreeMap<Path, i64>>,
 }
 
@@ -44,12 +44,12 @@ impl SimBucket {
         Self { store: Arc::new(InMemory::new()), refused, way_us, written: Mutex::default() }
     }
 
-    /// What is in it, for whoever knows no cluster and no faults.
+    /// Opens the tables directly, bypassing the cluster and all faults.
     pub(super) fn tables(&self) -> Tables {
         Tables::new(Bucket::over(self.store.clone(), "memory://"), Metrics::default())
     }
 
-    /// Bytes of all objects in a directory.
+    /// Returns the total size in bytes of the objects in a directory.
     pub(super) async fn size(&self, dir: &Path) -> Result<u64, object_store::Error> {
         self.store.list(Some(dir)).map_ok(|object| object.size).try_fold(0, async |all, size| Ok(all + size)).await
     }
@@ -60,7 +60,7 @@ impl SimBucket {
     }
 }
 
-/// The bucket in the hands of one process.
+/// Returns one process's handle to the bucket.
 pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
     let (planning, pacing, dating) = (Arc::clone(world), Arc::clone(world), Arc::clone(world));
     let plan = move |op, key: &Path| match alive.load(Ordering::Relaxed) {
@@ -70,7 +70,7 @@ pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
     let way = move || Duration::from_micros(pacing.rng.below(pacing.bucket.way_us.load(Ordering::Relaxed) + 1));
     let written = move |key: &Path| {
         let written = dating.bucket.written.lock().get(key).copied();
-        // A clock that is never behind that of a node leaves the word to the node.
+        // With the bucket's clock far in the future, the node's clock alone decides expiry.
         if dating.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { written }
     };
     Faulty::in_time(Arc::clone(&world.bucket.store), plan, way, written)

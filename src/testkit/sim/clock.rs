@@ -1,5 +1,6 @@
-//! A node's clocks: both follow simulated time, and the wall clock may jump. In most seeds an hour passes on the wall in a second, so
-//! that windows end meanwhile. In the others the clocks are those of real nodes, which compare them.
+//! A node's wall and monotonic clocks. Both follow simulated time, and the wall clock may jump. In most seeds it runs
+//! at one hour per second, so that windows close during the run. In the others it runs at normal speed and nodes
+//! compare their clocks.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -8,12 +9,11 @@ use tokio::time::Instant;
 
 use crate::env::Clock;
 
-/// Wall time at the beginning of a simulation, milliseconds: half an hour before a window ends.
+/// The wall time at the start of a simulation, in milliseconds: half an hour before a window ends.
 pub(super) const BEGIN_MS: i64 = 1_700_004_600_000;
-/// How much faster the wall clock goes where nodes do not compare it.
+/// The speed-up of the wall clock when nodes do not compare clocks.
 const SPEED: i64 = 3_600;
 
-/// A node's clocks.
 pub(super) struct SimClock {
     origin: Instant,
     speed: i64,
@@ -26,12 +26,11 @@ impl SimClock {
         Self { origin: Instant::now(), speed, skew_ms: AtomicI64::new(0) }
     }
 
-    /// By how much the wall clock is wrong, milliseconds.
     pub(super) fn skew_ms(&self) -> i64 {
         self.skew_ms.load(Ordering::Relaxed)
     }
 
-    /// Lets the wall clock be wrong by this much from now on.
+    /// Sets the wall clock's offset from the true time.
     pub(super) fn skew(&self, ms: i64) {
         self.skew_ms.store(ms, Ordering::Relaxed);
     }

@@ -1,9 +1,9 @@
-//! A node's disk as one process sees it: takes simulated time, and refuses everything once the process is dead.
+//! One process's view of a node's disk: operations take simulated time, and fail once the process is dead.
 //!
-//! *Invariants:* planted mistakes are made here, so that the code under test stays as it is: a sync that says it is done
-//! although it is not is, from outside, a log that does not wait for it.
+//! *Invariants:* planted mistakes are injected here so that the code under test stays unchanged: a sync that returns
+//! early is indistinguishable from a log that does not wait for it.
 //!
-//! *Not here:* what a crash leaves (`env::disk::sim`).
+//! *Not here:* the disk's contents after a crash (`env::disk::sim`).
 
 use std::io;
 use std::path::Path;
@@ -17,32 +17,32 @@ use tokio::time::Instant;
 use super::Planted;
 use crate::env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
 
-/// Bytes of a log frame without payload, and where its kind is.
+/// The size of a log frame without payload, and the offset of its kind byte.
 const FRAME: usize = 56;
 const KIND_AT: usize = 8;
 const VOTE: u8 = 4;
 
-/// A disk in the hands of one process.
+/// One process's handle to a disk.
 #[derive(Clone)]
 pub(super) struct NodeDisk {
     pub(super) disk: SimDisk,
     pub(super) alive: Arc<AtomicBool>,
     pub(super) rng: Arc<SeededRng>,
-    /// Longest time of an operation, microseconds.
+    /// The scale of an operation's latency, in microseconds.
     pub(super) slowness_us: Arc<AtomicU64>,
-    /// Until then the process does nothing.
+    /// The process is paused until this time.
     pub(super) still_until: Arc<Mutex<Instant>>,
     pub(super) planted: Option<Planted>,
-    /// A file that should be synced already, and is before anything else is written.
+    /// A file whose sync was skipped; it is synced before the next write.
     pub(super) owed: Arc<Mutex<Option<Arc<dyn DiskFile>>>>,
 }
 
 struct NodeFile {
     file: Arc<dyn DiskFile>,
     on: NodeDisk,
-    /// It is a segment of the log.
+    /// Whether the file is a log segment.
     log: bool,
-    /// What was written last.
+    /// The kind of the last write.
     last: Mutex<Written>,
 }
 

@@ -1,8 +1,8 @@
-//! A client whose samples are kept for two hours: none of them goes before its time, whatever the clocks of the nodes show.
+//! A client with two hours of retention. It checks that no sample expires early, whatever the nodes' clocks show.
 //!
-//! *Invariants:* it is there in some seeds only, and draws from randomness of its own: the others go as they went without it.
+//! *Invariants:* it runs only in some seeds and has its own random generator, so it does not affect the other seeds.
 //!
-//! *Not here:* that blocks go once their time is over (`compact::expiry`).
+//! *Not here:* checking that expired blocks are deleted (`compact::expiry`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,15 +19,14 @@ use crate::ingest::outcome::Rejections;
 use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::store::layout::{self, Spelling, TableDir};
 
-/// How long its samples are kept.
 const KEPT: Duration = Duration::from_secs(2 * 3600);
-/// Between two samples.
+/// The interval between two requests.
 const PACE: Duration = Duration::from_millis(100);
-/// By how much clocks are ahead where samples expire by one of them, milliseconds.
+/// The clock skew of all nodes under `Planted::ExpiredByOneClock`, in milliseconds.
 pub(super) const AHEAD_MS: i64 = 3_600_000;
 const NAME: &str = "expiring";
 
-/// The tenant, and what it may do.
+/// Returns the tenant and its limits.
 pub(super) fn limits(limits: &Limits) -> Option<(TenantId, Limits)> {
     Some((TenantId::new(NAME).ok()?, Limits { retention: KEPT, ..limits.clone() }))
 }
@@ -37,14 +36,14 @@ pub(super) fn is_in(seed: u64) -> bool {
     SeededRng::new(seed ^ 0xE0_9172).below(4) == 0
 }
 
-/// Bytes that its samples take in the bucket, with all that is kept about them.
+/// Returns the size of the tenant's table in bytes, metadata included.
 pub(super) async fn size(world: &World) -> u64 {
     let Some((tenant, _)) = limits(&Limits::default()) else { return 0 };
     let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, Spelling::At))).await;
     size.inspect_err(|e| world.violated("bucket_is_listed", e.to_string())).unwrap_or_default()
 }
 
-/// Works until the world stops.
+/// Runs until the simulation stops.
 pub(super) async fn run(world: Arc<World>) {
     let (Some((tenant, _)), rng) = (limits(&Limits::default()), SeededRng::new(world.options.seed ^ 0xE0_9173)) else {
         return;
@@ -68,7 +67,7 @@ pub(super) async fn run(world: Arc<World>) {
             continue;
         }
         let found: BTreeSet<i64> = read.iter().flat_map(|(_, samples)| samples).map(|(t, _)| *t).collect();
-        // Time goes on while the node answers.
+        // Read the clock again: time has passed during the query.
         let kept_from = world.now_ms() - KEPT.as_millis() as i64;
         acked = acked.split_off(&kept_from);
         if let Some(gone) = acked.range(..=t).find(|t| !found.contains(t)) {
@@ -78,7 +77,7 @@ pub(super) async fn run(world: Arc<World>) {
     }
 }
 
-/// Whether a sample was stored.
+/// Writes one sample and returns whether it was acknowledged.
 async fn write(running: &Running, tenant: &TenantId, t: i64) -> bool {
     let mut batch = Batch::default();
     push(&mut batch, tenant, &Labels::from_pairs([("__name__", NAME)]), SampleRow { t, v: 1.0, start: 0 });

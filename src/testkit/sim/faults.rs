@@ -1,8 +1,8 @@
-//! What goes wrong, drawn from the seed.
+//! Fault injection, driven by the seed.
 //!
-//! *Invariants:* everything that is broken is mended again: by itself, or when all faults end.
+//! *Invariants:* every fault heals, either by itself or when the fault phase ends.
 //!
-//! *Not here:* what a crash does (`node`, `env::disk::sim`), how messages fare (`network`).
+//! *Not here:* the effects of a crash (`node`, `env::disk::sim`), message delivery (`network`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ use crate::raft::GroupId;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Breaks things for `time`.
+/// Injects faults for `time`.
 pub(super) async fn run(world: &Arc<World>, time: Duration) {
     let end = Instant::now() + time;
     let pause = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
@@ -32,7 +32,7 @@ pub(super) async fn run(world: &Arc<World>, time: Duration) {
     }
 }
 
-/// Lets groups fall silent, where they do: now and then no client asks for anything.
+/// Pauses the clients now and then so that groups quiesce, if quiescing is enabled.
 pub(super) async fn lulls(world: Arc<World>) {
     while !world.is_calm() && !world.config.raft.quiesce_after.is_zero() {
         tokio::time::sleep(world.draw(Duration::from_secs(6))).await;
@@ -40,7 +40,7 @@ pub(super) async fn lulls(world: Arc<World>) {
         *world.lull.lock() = until;
         tokio::time::sleep_until(until).await;
         if (1..=NODES).filter_map(|id| world.running(id)).any(|running| running.silent.get() > 0) {
-            world.count("groups fell silent");
+            world.count("groups quiesced");
         }
     }
 }
@@ -49,7 +49,7 @@ fn node(world: &World) -> u64 {
     1 + world.rng.below(NODES)
 }
 
-/// A shard, or meta.
+/// Picks a random shard group or meta.
 fn group(world: &World) -> GroupId {
     let groups = world.groups();
     groups.get(world.rng.below(1 + groups.len() as u64) as usize).copied().unwrap_or(META)
@@ -65,12 +65,12 @@ fn one(world: &Arc<World>) {
             let leader = world.led(group(world)).map(|(id, _)| id);
             leader.into_iter().for_each(|id| crash(world, id, true, down, "leader lost power"));
         }
-        // Only this shows that an answer came too early, so then it is not spared.
+        // Only a cluster-wide power loss exposes an early acknowledgement, so never skip it when that is planted.
         5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => mend(world),
         5 => (1..=NODES).for_each(|id| crash(world, id, true, world.draw(down), "all lost power")),
         6 => {
             let id = node(world);
-            world.count("power about to go");
+            world.count("power loss scheduled");
             world.nodes[&id].disk.crash_at(1 + world.rng.below(20));
         }
         7 => partition(world),
@@ -82,9 +82,9 @@ fn one(world: &Arc<World>) {
             world.nodes[&node(world)].slowness_us.store(slow, Ordering::Relaxed);
         }
         13 => {
-            // Where clocks are compared, most of them are right.
+            // When nodes compare clocks, a majority of clocks must stay correct.
             let (most, nodes) = if world.compares_clocks { (8 * HOUR_MS, 2) } else { (HOUR_MS, NODES) };
-            // A little is wrong, too.
+            // Cover small skews too.
             let most = if world.rng.below(2) == 0 { most } else { most.min(9_000) };
             let skew = world.rng.below(2 * most as u64) as i64 - most;
             world.count("clock jumped");
@@ -103,7 +103,7 @@ fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration, why: &'stat
     }
 }
 
-/// A moment that is worth a crash has come on a node; `weight` says how rare such moments are.
+/// May crash a node at a critical moment. Rarer moments pass a higher `weight`.
 pub(super) fn aimed(world: &Arc<World>, node: u64, weight: u64, why: &'static str) {
     if !world.is_calm() && world.rng.below(1000) < weight * world.aim {
         let down = world.draw(Duration::from_millis(500));
@@ -111,7 +111,7 @@ pub(super) fn aimed(world: &Arc<World>, node: u64, weight: u64, why: &'static st
     }
 }
 
-/// A process is about to say something: now and then it stands still before that, where rules are evaluated.
+/// May pause a process just before it sends a message, in seeds that evaluate rules.
 pub(super) fn paused(world: &World, node: u64) {
     if world.compares_clocks && !world.is_calm() && world.pauses.below(100_000) < world.aim {
         world.pause(node, Duration::from_millis(100 + world.pauses.below(6_000)));
@@ -130,7 +130,7 @@ fn partition(world: &World) {
 }
 
 fn mend(world: &World) {
-    world.trace.event(|| "the network is whole".into());
+    world.trace.event(|| "network and bucket healed".into());
     world.network.heal();
     world.weather(CALM);
     world.bucket.heal();
@@ -139,8 +139,8 @@ fn mend(world: &World) {
 fn bucket(world: &World) {
     let refused = [0, 100, 500, 1000][world.rng.below(4) as usize];
     let way = [NEAR_US, 100_000, 1_000_000][world.rng.below(3) as usize];
-    world.count("bucket far or broken");
-    world.trace.event(|| format!("of a thousand requests the bucket refuses {refused}, it is up to {way} us away"));
+    world.count("bucket slow or failing");
+    world.trace.event(|| format!("the bucket fails {refused} of 1000 requests, latency up to {way} us"));
     world.bucket.refused.store(refused, Ordering::Relaxed);
     world.bucket.way_us.store(way, Ordering::Relaxed);
 }
@@ -148,17 +148,17 @@ fn bucket(world: &World) {
 fn weather(world: &World) {
     let lost = [0, 10, 100, 300][world.rng.below(4) as usize];
     let most = [1_000, 20_000, 300_000][world.rng.below(3) as usize];
-    world.count("bad weather");
-    world.trace.event(|| format!("of a thousand messages {lost} are lost, delays up to {most} us"));
+    world.count("network degraded");
+    world.trace.event(|| format!("{lost} of 1000 messages are lost, delays up to {most} us"));
     world.weather(Weather { lost, delay_us: (100, most) });
 }
 
-/// A replica writes a snapshot and forgets its log.
+/// Makes a random replica write a snapshot and truncate its log.
 fn snapshot(world: &Arc<World>) {
     let running = world.running(node(world));
     if let Some(replica) = running.and_then(|running| running.host.group(group(world))) {
         world.count("snapshot");
-        // It fails with its node.
+        // The snapshot fails if the node crashes.
         tokio::spawn(async move { drop(replica.snapshot_now().await) });
     }
 }
@@ -168,7 +168,7 @@ fn transfer(world: &Arc<World>) {
     let voters: Vec<_> = leader.members().voters.into_keys().collect();
     if let Some(to) = voters.get(world.rng.below(voters.len() as u64) as usize).copied() {
         world.count("leader transferred");
-        // Whether it does shows in who leads.
+        // The transfer is allowed to fail.
         tokio::spawn(async move { drop(leader.transfer_leader(to).await) });
     }
 }

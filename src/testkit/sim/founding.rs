@@ -1,6 +1,6 @@
-//! The first moments: all nodes have a vote in meta from the start, and meta is told of them and of the first replicas.
+//! Cluster bootstrap: all nodes start as meta voters, then the nodes and initial placements are registered with meta.
 //!
-//! *Invariants:* what is founded is what joining nodes come to in the end, without the time that takes.
+//! *Invariants:* the resulting state is the one that joining nodes would converge to, reached without the wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,6 @@ use crate::model::NodeId;
 use crate::raft::{GroupId, Peer, ReplicaId};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(0x51));
-/// Before asking again.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A node's replica of meta.
@@ -21,23 +20,21 @@ pub(super) fn meta_replica(node: u64) -> ReplicaId {
     ReplicaId(node)
 }
 
-/// The first members of meta.
 pub(super) fn founders() -> BTreeMap<ReplicaId, Peer> {
     (1..=NODES).map(|node| (meta_replica(node), Peer { node: NodeId(node) })).collect()
 }
 
-/// Where the replicas of a group are at first.
+/// Returns the initial placement of a group.
 fn placement(group: GroupId, nodes: u64) -> Placement {
     let replicas = (1..=nodes).map(|node| (ReplicaId(group.0 << 32 | node), NodeId(node))).collect();
     Placement { replicas, ..Placement::default() }
 }
 
-/// Makes the cluster.
 pub(super) async fn found(world: &Arc<World>) {
     let name = |node: u64| format!("n{node}");
     let announced = protocol::announced_version();
     let version = || match world.planted(Planted::JudgedByShards) {
-        // As nodes do that know no other way.
+        // Announce no protocol level, like a release whose shards each judge lateness.
         true => protocol::release_of(&announced).to_owned(),
         false => announced.clone(),
     };
@@ -76,7 +73,7 @@ async fn decide(world: &World, command: Command) {
             match running.meta.propose(command.clone()).await {
                 Ok(Answer::Refused(refusal)) => return world.violated("the_cluster_is_made", refusal.to_string()),
                 Ok(_) => return,
-                Err(e) => world.trace.event(|| format!("the cluster is not made yet: {e}")),
+                Err(e) => world.trace.event(|| format!("the cluster is not bootstrapped yet: {e}")),
             }
         }
         tokio::time::sleep(PAUSE).await;

@@ -1,24 +1,23 @@
-//! What clients tried, and what was acknowledged to them.
+//! The record of attempted and acknowledged writes.
 //!
-//! *Invariants:* a client writes one series; a timestamp has one value for ever.
+//! *Invariants:* each client writes one series, and the value for a timestamp never changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::clock::BEGIN_MS;
 use crate::model::TimeRange;
 
-/// All clients' samples.
 #[derive(Default)]
 pub(super) struct History {
     clients: BTreeMap<u64, Client>,
-    /// The newest sample anybody tried, milliseconds.
+    /// The newest timestamp that any client attempted, in milliseconds.
     newest: i64,
 }
 
 #[derive(Default)]
 struct Client {
     tried: BTreeSet<i64>,
-    /// Acknowledged, or read by anybody.
+    /// Timestamps that were acknowledged, or returned by any read.
     promised: BTreeSet<i64>,
     acked: usize,
 }
@@ -39,7 +38,7 @@ impl History {
         t
     }
 
-    /// How much older than the newest sample one is, milliseconds.
+    /// Returns how far `t` lags behind the newest attempted sample, in milliseconds.
     pub(super) fn lateness(&self, t: i64) -> i64 {
         self.newest - t
     }
@@ -50,12 +49,12 @@ impl History {
         client.acked += 1;
     }
 
-    /// Notes what a read returned: whoever reads later must find it too, whether or not it was acknowledged.
+    /// Records the result of a read. Later reads must return these samples too, even if they were never acknowledged.
     pub(super) fn read(&mut self, client: u64, read: &[(i64, f64)]) {
         self.clients.entry(client).or_default().promised.extend(read.iter().map(|(t, _)| *t));
     }
 
-    /// What a client's series must hold from now on.
+    /// Returns the timestamps that a client's series must contain from now on.
     pub(super) fn promised(&self, client: u64, range: TimeRange) -> BTreeSet<i64> {
         let promised = self.clients.get(&client).map(|c| c.promised.range(range.start..=range.end));
         promised.into_iter().flatten().copied().collect()
@@ -65,7 +64,8 @@ impl History {
         self.clients.values().map(|c| c.acked).sum()
     }
 
-    /// What is wrong with samples read: something never written, out of order or twice, or with another value.
+    /// Describes the first anomaly in a read: a sample that is out of order, duplicated, never written or has a wrong
+    /// value.
     pub(super) fn phantom(&self, client: u64, read: &[(i64, f64)]) -> Option<String> {
         if let Some(pair) = read.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
             return Some(format!("client {client}: {} comes after {}", pair[1].0, pair[0].0));

@@ -1,7 +1,7 @@
-//! A client that brings history into new tenants, many series and weeks in one request, and repeats it when it gets no answer.
+//! A client that imports history into new tenants, several series and weeks per request, retrying until it succeeds.
 //!
-//! *Invariants:* nobody else writes for its tenants. So a request is stored whole however often it takes, a repeat of it changes
-//! nothing, and samples that come too late afterwards are all refused, wherever their series hash.
+//! *Invariants:* it is the only writer of its tenants. So a request is stored completely however many retries it takes,
+//! repeating it changes nothing, and later samples that are too old are all rejected, whichever shard they hash to.
 //!
 //! *Not here:* live samples (`workload`).
 
@@ -22,19 +22,18 @@ use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 const HOUR_MS: i64 = 3_600_000;
 /// How far back requests reach.
 const MOST_HOURS: u64 = 60 * 24;
-/// For an answer.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// Between two requests, at most.
+/// The maximum pause between two imports.
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// The samples of one request: some series, all of them at the same times.
+/// The samples of one request: several series with the same timestamps.
 struct Import {
     tenant: TenantId,
     series: u64,
     times: BTreeSet<i64>,
 }
 
-/// Works until the world stops.
+/// Runs until the simulation stops.
 pub(super) async fn run(world: Arc<World>) {
     for number in 0.. {
         tokio::time::sleep(world.draw(PAUSE)).await;
@@ -49,7 +48,7 @@ pub(super) async fn run(world: Arc<World>) {
     }
 }
 
-/// Brings one request, and looks what became of it; `None` when the world stops.
+/// Performs and verifies one import. Returns `None` if the simulation stops.
 async fn one(world: &Arc<World>, tenant: TenantId) -> Option<()> {
     let now = world.now_ms();
     let oldest = now - (1 + world.rng.below(MOST_HOURS)) as i64 * HOUR_MS;
@@ -84,7 +83,7 @@ impl Import {
         batch
     }
 
-    /// Sends the request until there is an answer.
+    /// Retries the request until it returns an outcome.
     async fn store(&self, world: &Arc<World>) -> Option<WriteOutcome> {
         loop {
             if let Some(Running { ingest, alive, .. }) = world.running(1 + world.rng.below(NODES)) {
@@ -102,7 +101,7 @@ impl Import {
         }
     }
 
-    /// Reads what was stored, through any node.
+    /// Reads the samples back through a random node.
     async fn read(&self, world: &Arc<World>) -> Option<()> {
         loop {
             if let Some(running) = world.running(1 + world.rng.below(NODES)) {
@@ -140,15 +139,15 @@ impl Import {
         }
     }
 
-    /// Sends samples that are all too late for what is stored now. Where clocks are compared, a node that has not done so yet
-    /// may take them.
+    /// Sends samples that are too old relative to the stored ones. Skipped when nodes compare clocks, because a node
+    /// may accept them before its first comparison.
     async fn too_late(mut self, world: &Arc<World>) -> Option<()> {
         if world.compares_clocks {
             return Some(());
         }
         let newest = self.times.last().copied()?;
         let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MOST_HOURS)) as i64 * HOUR_MS;
-        // No other sample has such a time.
+        // Choose a timestamp that no other sample has.
         self.times = BTreeSet::from([late / 1000 * 1000 + 1 - newest.rem_euclid(2)]);
         self.series = 8;
         let outcome = self.store(world).await?;

@@ -1,10 +1,22 @@
-//! A cluster in one process, from a seed: nodes built of their real parts (meta, shards, flushes, compactions, queries), on
-//! disks, clocks, a network and a bucket that are simulated.
+//! Deterministic simulation of a cluster in one process. Nodes run their real components (meta, shards, flushes,
+//! compactions, queries) on simulated disks, clocks, network and bucket.
 //!
-//! *Invariants:* one seed per process, on a tokio runtime of one thread whose time is paused: then equal seeds give equal
-//! traces. Nothing of a node that crashed has an effect on anything outside of it: its disk and its bucket refuse, its messages are lost.
+//! *Terms:*
+//! - *world*: all state of one simulation.
+//! - *process*: one incarnation of a node, from start to crash.
+//! - *trace*: a hash of all events.
+//! - *planted mistake*: a deliberate bug that an invariant must detect.
 //!
-//! *Not here:* connections, HTTP, threads and the evaluation of PromQL on them; the runner of many seeds (`tests/simulate.rs`).
+//! *Flow:*
+//! 1. Bootstrap the cluster and start the clients.
+//! 2. Inject faults, checking invariants after each.
+//! 3. Heal, wait for convergence and run the final checks.
+//!
+//! *Invariants:*
+//! - Equal seeds give equal traces, given one seed per OS process and a single-threaded tokio runtime with paused time.
+//! - A crashed node has no outside effect: its disk and bucket operations fail, and its messages are lost.
+//!
+//! *Not here:* connections, HTTP, threads and PromQL evaluation on them; the multi-seed runner (`tests/simulate.rs`).
 
 mod bucket;
 mod clock;
@@ -33,40 +45,40 @@ use tokio::time::Instant;
 use crate::env::rng;
 use crate::meta::{META, shard_of_group};
 
-/// For what nodes were about to say when something was taken from them.
+/// The time for in-flight messages to drain after a fault begins.
 const IN_FLIGHT: Duration = Duration::from_secs(10);
-/// How long a shard is away.
+/// How long a shard is unavailable.
 const OUTAGE: Duration = Duration::from_secs(300);
 
-/// A mistake made on purpose, which an invariant must notice.
+/// A deliberate bug that an invariant must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
-    /// The log says that entries are durable before they are.
+    /// The log reports entries as durable before they are synced.
     AckBeforeSync,
-    /// Reads do not ask for a read index.
+    /// Reads skip the read index.
     SkippedReadIndex,
-    /// Votes are not synced by themselves.
+    /// Votes are not synced until the next write.
     VoteNotSynced,
     /// The catalog names files before they are in the bucket.
     CommitBeforeUpload,
-    /// A new leader flushes again, as another transaction, what the one before it may have flushed.
+    /// A new leader repeats, under another transaction id, flushes that its predecessor may have committed.
     DuplicateFlush,
-    /// Each shard judges by itself which samples are late.
+    /// Each shard decides independently which samples are late.
     JudgedByShards,
     /// Results of rules are written before they are decided.
     WrittenBeforeDecided,
     /// A new owner of rules does not write the last decision again.
     NotWrittenAgain,
-    /// Owners of rules evaluate when their own clock says so.
+    /// Rule owners schedule evaluations by their local clock.
     SlotsByOwnClock,
-    /// A rule ends a series that another one of its group gives.
+    /// A rule marks a series stale that its group still produces.
     LivingSeriesEnded,
     /// Samples expire by the clock of one node.
     ExpiredByOneClock,
 }
 
 impl Planted {
-    /// All of them, by name.
+    /// Every planted mistake with its name.
     pub const ALL: [(&str, Self); 11] = [
         ("ack-before-sync", Self::AckBeforeSync),
         ("skipped-read-index", Self::SkippedReadIndex),
@@ -81,44 +93,42 @@ impl Planted {
         ("expired-by-one-clock", Self::ExpiredByOneClock),
     ];
 
-    /// Whether a cluster must have rules to notice it.
+    /// Whether detecting this mistake requires rules.
     fn is_about_rules(self) -> bool {
         use Planted::{LivingSeriesEnded, NotWrittenAgain, SlotsByOwnClock, WrittenBeforeDecided};
         matches!(self, LivingSeriesEnded | NotWrittenAgain | SlotsByOwnClock | WrittenBeforeDecided)
     }
 }
 
-/// What to simulate.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// Decides everything.
+    /// Determines every random choice.
     pub seed: u64,
-    /// How long faults go on, in simulated seconds; healing comes after that.
+    /// The length of the fault phase in simulated seconds; healing follows it.
     pub seconds: u64,
-    /// A mistake to make.
     pub planted: Option<Planted>,
-    /// Prints what happens.
+    /// Whether to print the trace events.
     pub print: bool,
 }
 
-/// What came of it.
+/// The result of one simulation.
 #[derive(Debug, Clone, Default)]
 pub struct Outcome {
-    /// What was broken: the invariant's name and the circumstances.
+    /// The name and details of each violated invariant.
     pub violations: Vec<(&'static str, String)>,
-    /// Differs when anything went another way.
+    /// A hash of all events, which differs if two runs diverge.
     pub trace: u64,
-    /// Samples acknowledged.
+    /// The number of acknowledged samples.
     pub acked: usize,
-    /// Blocks in the catalog, at any time.
+    /// The number of blocks that the catalog ever listed.
     pub blocks: usize,
-    /// Reads checked.
+    /// The number of checked reads.
     pub reads: u64,
     /// How often each kind of fault happened.
     pub faults: Vec<(&'static str, u64)>,
 }
 
-/// A cluster without faults.
+/// Starts a cluster without faults.
 async fn calm(seed: u64) -> Arc<world::World> {
     rng::fix(seed);
     let world = world::World::new(Options { seed, seconds: 0, planted: None, print: false });
@@ -127,8 +137,8 @@ async fn calm(seed: u64) -> Arc<world::World> {
     world
 }
 
-/// Has the rules of a cluster go on after one of its shards had no majority for five minutes. Until then Alertmanagers take no alert
-/// for resolved. The runtime must be of one thread, its time paused.
+/// Checks that rules resume after a shard had no quorum for five minutes, and that no alert resolves in Alertmanager
+/// meanwhile. Requires a single-threaded runtime with paused time.
 pub async fn without_a_shard(seed: u64) -> Outcome {
     let world = calm(seed).await;
     let mut clients = rules::clients(&world);
@@ -141,17 +151,17 @@ pub async fn without_a_shard(seed: u64) -> Outcome {
     tokio::time::sleep(IN_FLIGHT).await;
     let firing = world.receivers.firing(&world);
     if firing.is_empty() {
-        world.violated("told", "no alert fires, so nothing is shown".into());
+        world.violated("told", "no alert fires, so the test proves nothing".into());
     }
     tokio::time::sleep(OUTAGE).await;
     for replica in (1..=world::NODES).filter_map(|id| world.running(id)?.host.group(shard?)) {
         if let Ok(Ok(index)) = tokio::time::timeout(IN_FLIGHT, replica.read_index()).await {
-            world.violated("shard_is_away", format!("it answers with {index}"));
+            world.violated("shard_is_away", format!("the shard returned read index {index}"));
         }
     }
     let known = world.receivers.firing(&world);
     if !firing.is_subset(&known) {
-        world.violated("told", format!("{firing:?} fired, and Alertmanagers know of {known:?} only"));
+        world.violated("told", format!("{firing:?} fired, but Alertmanagers have only {known:?}"));
     }
     world.network.silence(None);
     clients.extend(workload::start(&world));
@@ -159,7 +169,8 @@ pub async fn without_a_shard(seed: u64) -> Outcome {
     end(&world, clients).await
 }
 
-/// Has a cluster serve clients while no replica of meta hears of another. The runtime must be of one thread, its time paused.
+/// Checks that the cluster serves clients while meta's replicas cannot reach each other. Requires a single-threaded
+/// runtime with paused time.
 pub async fn without_meta(seed: u64) -> Outcome {
     let world = calm(seed).await;
     let mut clients = workload::start(&world);
@@ -170,19 +181,19 @@ pub async fn without_meta(seed: u64) -> Outcome {
     if let Some(running) = world.running(1)
         && running.meta.barrier().await.is_ok()
     {
-        world.violated("meta_is_away", "it answers".into());
+        world.violated("meta_is_away", "meta still serves reads".into());
     }
     let reads = world.outcome().reads;
     invariants::liveness::check(&world).await;
     if world.outcome().reads == reads {
-        world.violated("liveness", "no read is answered while meta is away".into());
+        world.violated("liveness", "no read succeeds while meta is unavailable".into());
     }
     world.network.silence(None);
     end(&world, clients).await
 }
 
-/// How much of the bucket a tenant takes at most, bytes, on the third day and on the fifth. Its samples are kept for two hours, or for
-/// good. The runtime must be of one thread, its time paused.
+/// Returns a tenant's peak bucket usage in bytes on the third and fifth day, with a retention of two hours (`expires`)
+/// or unlimited. Requires a single-threaded runtime with paused time.
 pub async fn sizes_over_days(expires: bool) -> (Outcome, [u64; 2]) {
     let seed = (1..).find(|seed| expiring::is_in(*seed) == expires && !world::has_compared_clocks(*seed));
     let world = calm(seed.unwrap_or_default()).await;
@@ -201,18 +212,18 @@ pub async fn sizes_over_days(expires: bool) -> (Outcome, [u64; 2]) {
     }
 }
 
-/// Ends what goes on, and looks at what is left.
+/// Stops the clients and runs the final checks.
 async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> Outcome {
     world.stop();
     for task in tasks {
-        // One that panicked has said why.
+        // A task that panicked has already printed its message.
         drop(task.await);
     }
     invariants::at_the_end(world).await;
     world.outcome()
 }
 
-/// Runs one seed. The runtime must be of one thread, its time paused.
+/// Runs one seed. Requires a single-threaded runtime with paused time.
 pub async fn run(options: Options) -> Outcome {
     rng::fix(options.seed);
     let world = world::World::new(options);

@@ -1,10 +1,11 @@
-//! The network between the nodes: messages take time, overtake each other, get lost, and links are cut one way or both.
+//! The simulated network: messages are delayed, reordered and lost, and links are cut in one or both directions.
 //!
-//! *Invariants:* a message is delivered to the process that is alive when it arrives, and worked on there whether or not
-//! its sender still waits. An answer comes only from a process that is alive when it answers. What is lost is known to be
-//! after [`SILENCE`], as on a connection that is given up.
+//! *Invariants:*
+//! - A message is handled by the process that is alive on arrival, whether or not the sender still waits.
+//! - Only a live process sends a response.
+//! - The sender detects a loss within [`RESPONSE_TIMEOUT`], as on a connection that times out.
 //!
-//! *Not here:* what the messages say (`raft`), how requests are answered (`api::grpc`).
+//! *Not here:* message contents (`raft`), request handling (`api::grpc`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,21 +32,19 @@ use crate::proto::v1::RaftMessage;
 use crate::proto::v1::peer_server::PeerServer;
 use crate::raft::{GroupId, Host, RaftError, Ways, leader_of, promise_of};
 
-/// After this long a sender gives up.
 const SILENCE: Duration = Duration::from_secs(2);
 
-/// How messages fare.
+/// The loss rate and latency of all links.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Weather {
-    /// Of a thousand messages.
+    /// Lost messages per thousand.
     pub(super) lost: u64,
-    /// Least and most time on the way, microseconds.
+    /// The minimum and maximum delay in microseconds.
     pub(super) delay_us: (u64, u64),
 }
 
 pub(super) const CALM: Weather = Weather { lost: 0, delay_us: (100, 1_000) };
 
-/// All links.
 pub(super) struct Network {
     rng: SeededRng,
     state: Mutex<State>,
@@ -53,14 +52,14 @@ pub(super) struct Network {
 
 struct State {
     weather: Weather,
-    /// Directed.
+    /// Cut links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
-    /// No message of this group arrives.
+    /// All Raft messages of this group are dropped.
     silenced: Option<GroupId>,
     listeners: BTreeMap<u64, Listener>,
 }
 
-/// What a process answers with.
+/// The request handlers of a process.
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) host: Host,
@@ -82,7 +81,7 @@ impl Network {
         self.state.lock().cut.extend(links);
     }
 
-    /// Loses all that the replicas of a group say to each other, or no more.
+    /// Drops all messages between the replicas of `group`; `None` restores delivery.
     pub(super) fn silence(&self, group: Option<GroupId>) {
         self.state.lock().silenced = group;
     }
@@ -103,7 +102,7 @@ impl Network {
         self.state.lock().listeners.get(&node).cloned()
     }
 
-    /// Waits while a message is on its way; whether it arrives.
+    /// Waits for a message's transit time and returns whether it arrives.
     async fn carry(&self, from: u64, to: u64) -> bool {
         let (lost, delay) = {
             let state = self.state.lock();
@@ -133,13 +132,13 @@ impl Port {
         self.alive.load(Ordering::Relaxed)
     }
 
-    /// Waits while the process stands still, which it may begin with now: before it says anything.
+    /// Called before sending: may pause the process, then waits for any pause to end.
     pub(super) async fn stand_still(&self) {
         super::faults::paused(&self.world, self.node);
         self.world.nodes[&self.node].stand_still().await;
     }
 
-    /// Asks another node; `Err` if no answer comes.
+    /// Sends a request to another node. Returns `Err` if no response arrives.
     fn ask<T: Send + 'static>(
         &self,
         to: u64,
@@ -151,9 +150,9 @@ impl Port {
             port.stand_still().await;
             if !alive.load(Ordering::Relaxed) || !world.network.carry(from, to).await {
                 tokio::time::sleep(SILENCE).await;
-                return Err("it is silent".to_owned());
+                return Err("node is unreachable".to_owned());
             }
-            let Some(listener) = world.network.listener(to) else { return Err("it is down".to_owned()) };
+            let Some(listener) = world.network.listener(to) else { return Err("node is down".to_owned()) };
             let (tell, told) = oneshot::channel();
             let listens = Arc::clone(&listener.alive);
             tokio::spawn(async move {
@@ -161,23 +160,23 @@ impl Port {
                 let answer = work(listener).await;
                 world.nodes[&to].stand_still().await;
                 if listens.load(Ordering::Relaxed) && world.network.carry(to, from).await {
-                    // Nobody may be waiting any more.
+                    // The sender may have stopped waiting.
                     drop(tell.send(answer));
                 }
             });
             match tokio::time::timeout(SILENCE, told).await {
                 Ok(Ok(answer)) => Ok(answer),
-                Ok(Err(_)) | Err(_) => Err("its answer is lost".to_owned()),
+                Ok(Err(_)) | Err(_) => Err("response was lost".to_owned()),
             }
         }
         .boxed()
     }
 
-    /// Has the servers of other nodes answer requests.
+    /// Returns a transport that delivers gRPC requests to the servers of other nodes.
     pub(super) fn carry(&self) -> Carry {
         let port = self.clone();
         Arc::new(move |to, request| {
-            // An answer arrives as a whole or not at all, also one that is a stream.
+            // A response, even a streamed one, arrives completely or not at all.
             let work = move |mut listener: Listener| {
                 async move {
                     let (head, body) = listener.server.call(request).await?.into_parts();
@@ -199,7 +198,7 @@ impl Ways for Port {
     fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>> {
         let (world, group, replica) = (Arc::clone(&self.world), message.group, message.to);
         if world.network.state.lock().silenced == Some(GroupId(group)) {
-            return async { Err("it is silenced".to_owned()) }.boxed();
+            return async { Err("group is isolated".to_owned()) }.boxed();
         }
         if self.alive.load(Ordering::Relaxed) {
             world.trace.note(&[self.node, to.0, message.group, message.body.len() as u64]);
@@ -236,14 +235,14 @@ impl Ways for Port {
 
     fn standings(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
         if self.world.planted(Planted::SkippedReadIndex) {
-            return async { Err("is not asked".to_owned()) }.boxed();
+            return async { Err("request skipped".to_owned()) }.boxed();
         }
         self.ask(to.0, move |listener: Listener| async move { listener.host.standings(groups) }.boxed())
     }
 
     fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
         if self.world.planted(Planted::SkippedReadIndex) {
-            // What is applied here is taken for good.
+            // Index 0 lets the read use whatever is applied locally.
             return async { Ok(0) }.boxed();
         }
         let work = move |listener: Listener| {

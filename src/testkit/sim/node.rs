@@ -1,9 +1,9 @@
-//! A node: a disk that stays, and processes on it that come and go, built of the parts that a real one is built of.
+//! A simulated node: a persistent disk and successive processes built from the real components.
 //!
-//! *Invariants:* at most one process of a node is alive. A process that crashed is dead at once for everything outside of
-//! it; only then are its tasks ended.
+//! *Invariants:* at most one process per node is alive. A crashed process loses all outside effect immediately, before
+//! its tasks are aborted.
 //!
-//! *Not here:* when it crashes (`faults`), how the first ones become a cluster (`founding`).
+//! *Not here:* the crash schedule (`faults`), cluster bootstrap (`founding`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,28 +36,28 @@ use crate::query::Queries;
 use crate::raft::{Bootstrap, Host, HostOptions, Router};
 use crate::store::Tables;
 
-/// How long ending the tasks of a dead process may take.
+/// The time limit for stopping the tasks of a dead process.
 const BURIAL: Duration = Duration::from_secs(60);
-/// How long a process may go on after its machine lost power, if it has nothing to write.
+/// How long a process with nothing to write may keep running after a power loss.
 const POWER_CHECK: Duration = Duration::from_millis(100);
-/// Until a node first removes what nobody needs from the bucket, and between two such times.
+/// The delay before the first bucket sweep, and the interval between sweeps.
 const SWEEPS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(5));
-/// Waits of the copier of catalogs after a failure.
+/// The catalog copier's minimum and maximum back-off after a failure.
 const COPIER_WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
-/// What stays when a process ends.
+/// The state that survives a process.
 pub(super) struct Node {
     pub(super) disk: SimDisk,
     pub(super) clock: Arc<SimClock>,
     pub(super) slowness_us: Arc<AtomicU64>,
-    /// Until then its process does nothing, while time goes on.
+    /// The process is paused until this time.
     still_until: Arc<Mutex<Instant>>,
     pub(super) running: Mutex<Option<Running>>,
     rng: SeededRng,
     incarnations: AtomicU64,
 }
 
-/// A process.
+/// One running incarnation of a node.
 #[derive(Clone)]
 pub(super) struct Running {
     pub(super) alive: Arc<AtomicBool>,
@@ -66,9 +66,9 @@ pub(super) struct Running {
     pub(super) shards: Shards,
     pub(super) ingest: Arc<Ingest>,
     pub(super) queries: Arc<Queries>,
-    /// Evaluates rules, where there are any.
+    /// The rule evaluation components, in seeds that have rules.
     pub(super) rules: Option<Arc<Tools>>,
-    /// How many of its groups are silent.
+    /// The number of quiesced groups.
     pub(super) silent: Gauge,
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
@@ -86,13 +86,12 @@ impl Node {
         }
     }
 
-    /// Ends what is wrong with it.
+    /// Restores normal disk latency and ends any pause.
     pub(super) fn heal(&self) {
         self.slowness_us.store(DISK_US, Ordering::Relaxed);
         *self.still_until.lock() = Instant::now();
     }
 
-    /// Waits while the process stands still.
     pub(super) async fn stand_still(&self) {
         let until = *self.still_until.lock();
         if until > Instant::now() {
@@ -102,16 +101,16 @@ impl Node {
 }
 
 impl World {
-    /// Has a node's process stand still: nothing leaves it, and nothing reaches its disk.
+    /// Pauses a node's process: it sends no messages and completes no disk operations.
     pub(super) fn pause(&self, id: u64, time: Duration) {
         if !self.is_calm() {
-            self.trace.event(|| format!("node {id} stands still for {} ms", time.as_millis()));
-            self.count("process stood still");
+            self.trace.event(|| format!("node {id} is paused for {} ms", time.as_millis()));
+            self.count("process paused");
             *self.nodes[&id].still_until.lock() = Instant::now() + time;
         }
     }
 
-    /// Starts a process on a node. Tries again while the power goes meanwhile.
+    /// Starts a process on a node, retrying if power is lost during start-up.
     pub(super) async fn start(self: &Arc<Self>, id: u64) {
         let node = &self.nodes[&id];
         loop {
@@ -177,7 +176,7 @@ impl World {
         built
     }
 
-    /// Builds what `node::Node` builds, in its order.
+    /// Builds the same components as `node::Node`, in the same order.
     async fn build(
         self: &Arc<Self>,
         id: u64,
@@ -224,7 +223,7 @@ impl World {
         tasks.spawn(ingest.flusher.clone().run(parts.config.flush.check_interval));
         let heads = parts.heads(shards.clone());
         let queries = Arc::new(parts.queries(shards.clone(), heads.clone(), bucket.store().clone()));
-        // They are built once.
+        // These cells are set only here, so `set` cannot fail.
         let _ = ingest.stored.set(Arc::new(parts.stored(&queries, &heads)));
         let _ = parts.roles.set(grpc::Roles { ingest: ingest.clone(), heads, queries: queries.clone() });
         let with = (&ingest, &queries, shards.clone());
@@ -240,7 +239,7 @@ impl World {
         Ok(Running { alive, host, meta, shards, ingest, queries, rules, silent, tasks: Arc::new(Mutex::new(tasks)) })
     }
 
-    /// A node's process dies now, with the machine's power or without, and another is started after `down`.
+    /// Kills a node's process, with a power loss if `power` is set, and restarts it after `down`.
     pub(super) fn crash(self: &Arc<Self>, id: u64, power: bool, down: Duration, why: &str) {
         let node = &self.nodes[&id];
         let Some(running) = node.running.lock().take() else { return };
@@ -256,7 +255,7 @@ impl World {
         let world = self.clone();
         tokio::spawn(async move {
             if tokio::time::timeout(BURIAL, running.host.shutdown()).await.is_err() {
-                world.violated("nodes_stay_up", format!("node {id} does not end when its disk is gone"));
+                world.violated("nodes_stay_up", format!("node {id} does not shut down after its disk failed"));
             }
             drop(running);
             tokio::time::sleep(down).await;
@@ -268,8 +267,8 @@ impl World {
     }
 }
 
-/// Ends a process whose log failed, as `node` does; it may fail only because its disk did. When the power went while
-/// something else than the log was written, the log does not notice.
+/// Crashes a process whose log has failed, as `node` does; only a disk failure is a valid cause. Also polls the disk,
+/// because the log does not detect a power loss during a write to another file.
 async fn watch(world: Arc<World>, id: u64, running: Running) {
     let (host, alive) = (running.host.clone(), running.alive.clone());
     drop(running);
@@ -288,6 +287,6 @@ async fn watch(world: Arc<World>, id: u64, running: Running) {
             world.violated("nodes_stay_up", format!("node {id} failed: {reason}"));
         }
         let down = world.draw(Duration::from_secs(2));
-        world.crash(id, true, down, "its disk went");
+        world.crash(id, true, down, "disk failed");
     }
 }

@@ -1,5 +1,4 @@
-//! Somebody who moves replicas between nodes and divides the series anew, whatever the nodes were doing: meta decides it, and
-//! they follow.
+//! A simulated operator that proposes replica moves and resharding to meta at random times.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +11,11 @@ use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, ReplicaId};
 
 const LOOK: Duration = Duration::from_millis(200);
-/// For meta's answer.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Works until all faults end.
+/// Moves replicas until the fault phase ends.
 pub(super) async fn run(world: Arc<World>) {
-    // Some seeds move much, some nothing.
+    // Seeds move replicas never, rarely or often.
     let often = [0, 40, 8][world.rng.below(3) as usize];
     while often > 0 && !world.is_calm() {
         tokio::time::sleep(LOOK).await;
@@ -29,7 +27,7 @@ pub(super) async fn run(world: Arc<World>) {
     }
 }
 
-/// Wants one replica on another node.
+/// Proposes moving one replica to another node.
 async fn move_one(world: &World, group: GroupId) {
     let Some(running) = world.running(1 + world.rng.below(NODES)) else { return };
     let state = running.meta.views.current();
@@ -42,12 +40,12 @@ async fn move_one(world: &World, group: GroupId) {
     placement.replicas.insert(ReplicaId(world.rng.next_u64()), NodeId(*to));
     let place = Command::Place { changes: vec![(group, placement)], based_on: state.applied };
     if let Ok(Ok(Answer::Done)) = tokio::time::timeout(PATIENCE, running.meta.propose(place)).await {
-        world.trace.event(|| format!("group {group}: replica {from} shall move to node {to}"));
+        world.trace.event(|| format!("group {group}: replica {from} is reassigned to node {to}"));
         world.count("replica moved");
     }
 }
 
-/// Begins epochs until all faults end, in a quarter of the seeds.
+/// Starts new epochs until the fault phase ends, in a quarter of the seeds.
 pub(super) async fn reshard(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0xE70C);
     let reshards = rng.below(4) == 0;

@@ -1,5 +1,5 @@
-//! Mistakes that take code of their own: a new leader that flushes closed windows under numbers of its own, whatever was decided before
-//! it, and rulers that do not keep to the protocol.
+//! Planted mistakes that need their own code: a new leader that flushes closed windows again under different sequence
+//! numbers, and rulers that violate the protocol.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::model::BlockName;
 use crate::store::layout::app_of;
 
 const LOOK: Duration = Duration::from_millis(20);
-/// Added to the numbers of flushes.
+/// Added to the sequence numbers of duplicate flushes.
 const OWN: u64 = 1 << 20;
 
-/// Works until dropped.
+/// Flushes a shard's closed windows again whenever this node becomes its leader. Runs until dropped.
 pub(super) async fn flush_again(flusher: Arc<Flusher>) {
     let mut led = BTreeSet::new();
     loop {
@@ -58,7 +58,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     Some(())
 }
 
-/// Evaluates a group as `alerting::work` does, but for the second write of the last decision.
+/// Evaluates a group like `alerting::work`, but without rewriting the last decision.
 pub(super) fn forgetful_work(tools: Arc<Tools>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = tools.begin(&key).await {
@@ -68,7 +68,7 @@ pub(super) fn forgetful_work(tools: Arc<Tools>, key: GroupKey) -> BoxFuture<'sta
     .boxed()
 }
 
-/// The next step of each group whose slot has come, evaluated here.
+/// Evaluates locally the next step of every group that is due.
 async fn evaluated(tools: &Tools) -> Vec<(GroupKey, Arc<RuleGroup>, Position, Vec<RuleState>)> {
     let keys: Vec<GroupKey> = tools.client.state.read().groups.keys().cloned().collect();
     let mut all = Vec::new();
@@ -82,7 +82,7 @@ async fn evaluated(tools: &Tools) -> Vec<(GroupKey, Arc<RuleGroup>, Position, Ve
     all
 }
 
-/// Writes results that nobody has decided.
+/// Writes results before they are decided.
 pub(super) async fn write_early(tools: Arc<Tools>) {
     loop {
         tokio::time::sleep(LOOK).await;
@@ -92,7 +92,7 @@ pub(super) async fn write_early(tools: Arc<Tools>) {
     }
 }
 
-/// Has results decided in which a rule ends a series that it gives.
+/// Proposes results that mark a series stale although it is still produced.
 pub(super) async fn end_living_series(tools: Arc<Tools>) {
     loop {
         tokio::time::sleep(LOOK).await;
@@ -100,7 +100,7 @@ pub(super) async fn end_living_series(tools: Arc<Tools>) {
             let living = results.iter().flat_map(|rule| &rule.series).map(|(labels, _)| labels.clone()).next();
             results[0].ended.extend(living);
             let base = Base { key, version: group.version, position: group.position };
-            // Whether it is taken shows in the state.
+            // The invariants see an accepted proposal in the state.
             drop(tools.client.propose(&Decide::new(base, &group, at, &results)).await);
         }
     }

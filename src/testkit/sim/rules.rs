@@ -1,8 +1,8 @@
-//! Rules in a simulated cluster: what they read, who evaluates them, two Alertmanagers, and processes that stand still.
+//! Rules in a simulated cluster: input series, rulers, two Alertmanagers and process pauses.
 //!
 //! *Invariants:* only clusters whose nodes compare clocks have rules: in the others an hour passes in a second.
 //!
-//! *Not here:* what must hold (`invariants::decisions`, `invariants::results_are_decided`, `invariants::rulers_go_on`).
+//! *Not here:* the checks (`invariants::decisions`, `invariants::results_are_decided`, `invariants::rulers_go_on`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,7 +47,7 @@ use crate::query::leaf::TenantSource;
 use crate::query::{Job, Queries, QueryBatch, QueryError, QueryKind, QueryRequest};
 use crate::rules::file::{FileOptions, read};
 
-/// Series that come late, one that moves from rule to rule, results of results, alerts that come and go.
+/// Covers late input, a series that moves between rules, dependent rules, and alerts that fire and resolve.
 const RULES: &str = r#"
 groups:
 - name: results
@@ -64,31 +64,30 @@ groups:
   rules:
   - {alert: Low, expr: load < 50}
 "#;
-/// Series that rules read.
+/// The number of input series.
 const SERIES: u64 = 3;
 const WRITERS: u64 = 3;
-/// For how long such a series is high, and then low, milliseconds.
+/// The length of an input series' high and low phases, in milliseconds.
 const PHASE_MS: i64 = 5_000;
-/// How late samples may come, milliseconds.
+/// The maximum lateness of input samples, in milliseconds.
 const LATE_MS: u64 = 2_000;
 const RETRY: Duration = Duration::from_millis(100);
-/// Where decisions travel in parts, these are so small that most do.
+/// The part size in seeds that split decisions; small enough to split most of them.
 const PART_BYTES: usize = 64;
-/// For the first node to take rules, faults included.
+/// The time limit for some node to accept the rules, faults included.
 const TAKEN_WITHIN: Duration = Duration::from_secs(600);
 
-/// Where alerts are sent.
 pub(super) const ALERTMANAGERS: [&str; 2] = ["first", "second"];
 
-/// Whose rules they are.
+/// The tenant that owns the rules.
 pub(super) fn tenant() -> TenantId {
     TenantId::new("ruled").unwrap_or_else(|_| TenantId::anonymous())
 }
 
-/// An alert as an Alertmanager was told of it last: when it started, and when it ends.
+/// The `startsAt` and `endsAt` that an Alertmanager last received for an alert.
 pub(super) type Told = (String, String);
 
-/// All Alertmanagers: what each knows, by the labels of alerts, and until when it is away.
+/// The simulated Alertmanagers: for each, its alerts by label set and the end of its current outage.
 pub(super) struct Receivers {
     pub(super) known: Mutex<BTreeMap<String, BTreeMap<String, Told>>>,
     away: Mutex<BTreeMap<String, Instant>>,
@@ -106,7 +105,7 @@ impl Receivers {
         self.away.lock().clear();
     }
 
-    /// The alerts that each Alertmanager takes for firing.
+    /// Returns the alerts that each Alertmanager considers firing.
     pub(super) fn firing(&self, world: &World) -> BTreeSet<(String, String)> {
         let (known, now) = (self.known.lock(), shown_time(world.now_ms()));
         let of = |name: &String, alerts: &BTreeMap<String, Told>| {
@@ -119,10 +118,10 @@ impl Receivers {
     fn take(&self, address: &str, alerts: &[Value]) -> Result<(), Unsent> {
         let name = address.trim_start_matches("http://").split('/').next().unwrap_or_default();
         if self.away.lock().get(name).is_some_and(|until| *until > Instant::now()) {
-            return Err(Unsent::Failed("it is away".into()));
+            return Err(Unsent::Failed("alertmanager is unavailable".into()));
         }
         let mut known = self.known.lock();
-        let known = known.get_mut(name).ok_or_else(|| Unsent::Refused(format!("{address} is none")))?;
+        let known = known.get_mut(name).ok_or_else(|| Unsent::Refused(format!("unknown address {address}")))?;
         for alert in alerts {
             let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
             known.insert(alert["labels"].to_string(), (text("startsAt"), text("endsAt")));
@@ -139,7 +138,7 @@ pub(super) fn alerting() -> Alerting {
     Alerting { alertmanagers, ..Alerting::default() }
 }
 
-/// The way of a process to the Alertmanagers.
+/// Returns a process's transport to the Alertmanagers.
 fn post(port: &Port) -> Post {
     let port = port.clone();
     Arc::new(move |address, _, alerts| {
@@ -155,7 +154,7 @@ fn post(port: &Port) -> Post {
     })
 }
 
-/// Answers queries as `query` does, but on no thread of their own: a simulation has only one.
+/// Evaluates queries like `query`, but on the calling task, because a simulation has only one thread.
 struct OnTask(Arc<Queries>);
 
 impl OnTask {
@@ -199,7 +198,7 @@ async fn evaluate(source: &TenantSource, query: &Ast, times: Times) -> Result<Qu
     Ok(engine.evaluate(&plan, fetched, times, &CancelToken::default(), None)?.value)
 }
 
-/// Has a process evaluate rules.
+/// Starts the ruler of a process.
 pub(super) fn start(
     port: &Port,
     parts: &Parts,
@@ -229,7 +228,7 @@ pub(super) fn start(
     Ok(tools)
 }
 
-/// Starts what brings rules and their samples into the cluster.
+/// Starts the tasks that define rules, write their input and inject their faults.
 pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
     if !world.has_rules() {
         return Vec::new();
@@ -264,13 +263,13 @@ async fn define(world: Arc<World>) {
             return;
         }
         if began.elapsed() > TAKEN_WITHIN {
-            return world.violated("rules_are_taken", "no node takes them".into());
+            return world.violated("rules_are_taken", "no node accepts the rules".into());
         }
         tokio::time::sleep(RETRY).await;
     }
 }
 
-/// Writes what rules read, some of it late: evaluations of a slot at different moments differ.
+/// Writes the input series, partly late, so that evaluating a slot at different times gives different results.
 async fn write(world: Arc<World>, writer: u64) {
     let rng = SeededRng::new(world.options.seed ^ 0xFEED ^ writer << 32);
     while !world.is_stopped() {
@@ -283,19 +282,19 @@ async fn write(world: Arc<World>, writer: u64) {
         let (tenant, mut batch) = (tenant(), Batch::default());
         let labels = Labels::from_pairs([("__name__", "load".to_owned()), ("series", series.to_string())]);
         push(&mut batch, &tenant, &labels, SampleRow { t, v, start: 0 });
-        // Whether it is stored makes no difference.
+        // Failed writes do not matter here.
         drop(tokio::time::timeout(PATIENCE, running.ingest.store(&tenant, &mut batch, Rejections::default())).await);
     }
 }
 
-/// Has processes stand still, and Alertmanagers be away, until all faults end.
+/// Pauses processes and takes Alertmanagers down until the fault phase ends.
 async fn disturb(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0x5711);
     while !world.is_calm() {
         tokio::time::sleep(Duration::from_millis(rng.below(3_000))).await;
         let time = Duration::from_millis(100 + rng.below(6_000));
         if rng.below(3) == 0 {
-            world.count("alertmanager away");
+            world.count("alertmanager unavailable");
             let name = ALERTMANAGERS[rng.below(2) as usize].to_owned();
             world.receivers.away.lock().insert(name, Instant::now() + time);
         } else {

@@ -1,4 +1,4 @@
-//! What happened: a hash of all events, and on request their text.
+//! The trace of a simulation: a hash of all events and, optionally, their printed text.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
-/// Everything that happened so far.
 pub(super) struct Trace {
     begun: Instant,
     hash: Mutex<Xxh3>,
@@ -20,7 +19,7 @@ impl Trace {
         Self { begun: Instant::now(), hash: Mutex::new(Xxh3::new()), print, events: AtomicU64::new(0) }
     }
 
-    /// An event worth printing.
+    /// Hashes an event, and prints it if printing is enabled.
     pub(super) fn event(&self, text: impl FnOnce() -> String) {
         let text = text();
         self.note(&[xxhash_rust::xxh3::xxh3_64(text.as_bytes())]);
@@ -29,7 +28,7 @@ impl Trace {
         }
     }
 
-    /// An event that only counts.
+    /// Hashes an event without printing it.
     pub(super) fn note(&self, words: &[u64]) {
         self.events.fetch_add(1, Ordering::Relaxed);
         let mut hash = self.hash.lock();

@@ -1,9 +1,9 @@
-//! Clients: writers that repeat a sample until it is acknowledged, readers that ask for some hours or for everything. Both ask
-//! any node.
+//! Clients: writers retry a sample until it is acknowledged, and readers query a few hours or everything. Both use
+//! random nodes.
 //!
-//! *Invariants:* what a node says counts only if it was alive when it did.
+//! *Invariants:* a response counts only if the node was still alive when it responded.
 //!
-//! *Not here:* what they were told (`history`), what must follow from it (`invariants`).
+//! *Not here:* the record of responses (`history`), the checks (`invariants`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,13 +27,13 @@ use crate::promql::source::{SelectRequest, Source};
 use crate::query::{Job, QueryKind};
 use crate::store::layout::{Spelling, TableDir};
 
-/// How late samples may be: a request that is repeated for longer is in vain.
+/// The out-of-order window: a write that is retried for longer is rejected.
 pub(super) const OUT_OF_ORDER: Duration = Duration::from_secs(6 * 3600);
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const PATIENCE: Duration = Duration::from_secs(6);
 const READERS: u64 = 3;
 
-/// Where their table is.
+/// The directory of the clients' table.
 pub(super) fn dir() -> TableDir {
     TableDir::new(&tenant(), Spelling::At)
 }
@@ -47,7 +47,7 @@ pub(super) fn labels_of(client: u64) -> Labels {
     Labels::from_pairs([("__name__", "sim".to_owned()), ("client", client.to_string())])
 }
 
-/// Starts all clients; they end when the world stops.
+/// Starts all clients; they run until the simulation stops.
 pub(super) fn start(world: &Arc<World>) -> Vec<JoinHandle<()>> {
     let writers = (0..CLIENTS).map(|client| tokio::spawn(write(world.clone(), client)));
     let readers = (0..READERS).map(|_| tokio::spawn(read(world.clone())));
@@ -59,10 +59,10 @@ async fn write(world: Arc<World>, client: u64) {
     let pace = Duration::from_millis([30, 100, 300][world.rng.below(3) as usize]);
     while !world.is_stopped() {
         world.lull().await;
-        // Some samples come for a window that is closed already.
+        // Some samples target a window that is already closed.
         let late = if world.rng.below(8) == 0 { world.rng.below(4 * HOUR_MS) as i64 } else { 0 };
         let t = world.history.lock().next(client, world.now_ms() - late);
-        // Sometimes a client gives up, and its sample is stored or not.
+        // A client sometimes gives up, leaving the outcome of its write unknown.
         for _ in 0..1 + world.rng.below(40) {
             let node = 1 + world.rng.below(NODES);
             match attempt(&world, client, node, t).await {
@@ -119,7 +119,7 @@ async fn read(world: Arc<World>) {
         let (client, node) = (world.rng.below(CLIENTS), 1 + world.rng.below(NODES));
         let (now, hours) = (world.now_ms(), [1, 6, 24, 24 * 365][world.rng.below(4) as usize]);
         let range = TimeRange::new(now - (world.rng.below(hours * HOUR_MS) as i64), now + HOUR_MS as i64);
-        // Whoever is not answered asks again.
+        // Reads may fail; the loop issues another.
         drop(reads_see_acks::check(&world, node, client, range).await);
         if world.rng.below(4) == 0 {
             settled_stays::check(&world, node, client).await;
@@ -130,13 +130,13 @@ async fn read(world: Arc<World>) {
     }
 }
 
-/// What a node answers of a client's samples.
+/// Reads a client's samples from a node.
 pub(super) async fn select(running: &Running, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
     let series = select_of(running, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
     Ok(series.into_iter().flat_map(|(_, samples)| samples).collect())
 }
 
-/// What a node answers of the series of a tenant that match.
+/// Reads a tenant's matching series from a node.
 pub(super) async fn select_of(
     running: &Running,
     tenant: TenantId,

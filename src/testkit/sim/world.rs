@@ -1,8 +1,8 @@
-//! Everything there is in a simulation: nodes, the network, the clients' history, what was broken.
+//! The state of a simulation: nodes, network, client history and violations.
 //!
-//! *Invariants:* everything random is drawn in the order of events, from the seed.
+//! *Invariants:* all randomness derives from the seed and is drawn in event order.
 //!
-//! *Not here:* what happens to it (`faults`), what must hold (`invariants`).
+//! *Not here:* fault injection (`faults`), the checks (`invariants`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,37 +34,36 @@ use crate::model::{Epoch, ShardId};
 use crate::raft::{Group, GroupId};
 use crate::store::{TableSnapshot, Tables};
 
-/// Nodes, and how many of them have a replica of every group at first.
+/// The number of nodes, and the initial number of replicas per shard.
 pub(super) const NODES: u64 = 5;
 pub(super) const REPLICAS: u64 = 3;
 /// Shards of the first epoch.
 pub(super) const GROUPS: u32 = 2;
 pub(super) const EPOCH: Epoch = Epoch(1);
-/// So many clocks are a little wrong from the start, by up to this, milliseconds: most are right.
+/// A minority of `SKEWED` clocks starts with a skew of up to `SKEW_MS` milliseconds.
 const SKEWED: usize = NODES as usize / 2;
 const SKEW_MS: u64 = 4_000;
-/// Clients that write; each has a series.
+/// The number of writing clients, each with one series.
 pub(super) const CLIENTS: u64 = 6;
 
-/// Longest time of a disk's operation, microseconds, unless it is slow.
+/// The latency scale of a healthy disk, in microseconds.
 pub(super) const DISK_US: u64 = 400;
 
-/// The simulation.
 pub(super) struct World {
     pub(super) options: Options,
     pub(super) trace: Trace,
     pub(super) network: Network,
     pub(super) nodes: BTreeMap<u64, Node>,
     pub(super) bucket: SimBucket,
-    /// The tables, read where nothing fails.
+    /// Fault-free access to the tables.
     tables: Tables,
     /// Settings of all nodes.
     pub(super) config: LiveConfig,
-    /// Whether nodes compare their clocks; then time passes on the wall as it does elsewhere.
+    /// Whether nodes compare their clocks; if so, the wall clock runs at normal speed.
     pub(super) compares_clocks: bool,
     /// Whether samples of a tenant expire.
     pub(super) has_expiring: bool,
-    /// A clock that is never wrong.
+    /// The reference clock, without skew.
     clock: SimClock,
     pub(super) history: Mutex<History>,
     pub(super) leaders: Mutex<Leaders>,
@@ -73,22 +72,21 @@ pub(super) struct World {
     pub(super) flushed: Mutex<Flushed>,
     pub(super) settled: Mutex<settled_stays::Said>,
     pub(super) decisions: Mutex<Decisions>,
-    /// Who is told of alerts.
     pub(super) receivers: Receivers,
-    /// Of a thousand moments that are worth a crash.
+    /// Targeted crashes per thousand critical moments.
     pub(super) aim: u64,
     pub(super) calm: AtomicBool,
     stopped: AtomicBool,
     reads: AtomicU64,
-    /// When each client was last answered by each node.
+    /// The time of the last acknowledgement, by client and node.
     pub(super) answered: Mutex<BTreeMap<(u64, u64), Instant>>,
     faults: Mutex<BTreeMap<&'static str, u64>>,
     violations: Mutex<Vec<(&'static str, String)>>,
-    /// Until then no client asks for anything.
+    /// Clients are idle until this time.
     pub(super) lull: Mutex<Instant>,
-    /// For whoever draws in the order of events.
+    /// The shared generator, drawn from in event order.
     pub(super) rng: SeededRng,
-    /// Says when processes stand still.
+    /// The generator for process pauses.
     pub(super) pauses: SeededRng,
 }
 
@@ -97,7 +95,7 @@ pub(super) fn first_groups() -> impl Iterator<Item = GroupId> {
     (0..GROUPS).map(|shard| shard_group(EPOCH, ShardId(shard)))
 }
 
-/// Whether the clocks of a seed are those of real nodes.
+/// Whether a seed's clocks run at normal speed and are compared, as on real nodes.
 pub(super) fn has_compared_clocks(seed: u64) -> bool {
     SeededRng::new(seed ^ 0xC10C).below(3) == 0
 }
@@ -106,7 +104,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     let mut config = Config { replace_after: Duration::from_secs(8), ..Config::default() };
     config.write.timeout = Duration::from_secs(5);
     config.alerting = rules::alerting();
-    // Silent groups hide what their clocks bring about, so only some seeds have them.
+    // Quiescing hides timer-driven behaviour, so only some seeds enable it.
     let silent = SeededRng::new(seed ^ 0x511E47).below(3) == 0;
     config.raft.quiesce_after = if silent { Duration::from_secs(1) } else { Duration::ZERO };
     config.flush.check_interval = Duration::from_millis(500);
@@ -117,7 +115,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     config.store.cache_memory_bytes = ByteSize::mib(4);
     config.limits.out_of_order_time_window = OUT_OF_ORDER;
     if !compares_clocks {
-        // They are wrong by more than the default.
+        // Clock skew exceeds the default grace period.
         config.limits.creation_grace_period = Duration::from_secs(24 * 3600);
     }
     let limited = Limits { max_global_series_per_user: SERIES_LIMIT, ..config.limits.clone() };
@@ -182,7 +180,7 @@ impl World {
         })
     }
 
-    /// Starts all nodes and makes them a cluster.
+    /// Starts all nodes and bootstraps the cluster.
     pub(super) async fn begin(self: &Arc<Self>) {
         for id in 1..=NODES {
             self.start(id).await;
@@ -190,7 +188,7 @@ impl World {
         founding::found(self).await;
     }
 
-    /// Ends all faults; what is down comes back by itself.
+    /// Ends the fault phase. Crashed nodes restart by themselves.
     pub(super) fn heal(&self) {
         self.trace.event(|| "all faults end".into());
         self.calm.store(true, Ordering::Relaxed);
@@ -221,12 +219,12 @@ impl World {
         self.options.planted == Some(what)
     }
 
-    /// Whether there are rules: not where an hour passes in a second, nor among nodes of a release that knows none.
+    /// Whether rules run: not with accelerated clocks, nor when nodes imitate a release without rules.
     pub(super) fn has_rules(&self) -> bool {
         self.compares_clocks && !self.planted(Planted::JudgedByShards)
     }
 
-    /// Waits while no client asks for anything.
+    /// Waits for the clients' idle period to end.
     pub(super) async fn lull(&self) {
         let until = *self.lull.lock();
         if !self.is_calm() {
@@ -234,13 +232,13 @@ impl World {
         }
     }
 
-    /// An invariant does not hold.
+    /// Records an invariant violation.
     pub(super) fn violated(&self, invariant: &'static str, how: String) {
         self.trace.event(|| format!("VIOLATION {invariant}: {how}"));
         self.violations.lock().push((invariant, how));
     }
 
-    /// Something worth counting happened.
+    /// Increments the counter for an event.
     pub(super) fn count(&self, what: &'static str) {
         *self.faults.lock().entry(what).or_default() += 1;
     }
@@ -249,7 +247,7 @@ impl World {
         self.reads.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What runs on a node.
+    /// Returns a node's process, or `None` if it is down.
     pub(super) fn running(&self, node: u64) -> Option<Running> {
         self.nodes.get(&node)?.running.lock().clone()
     }
@@ -259,29 +257,29 @@ impl World {
         self.running(node)?.shards.get(group)
     }
 
-    /// A node whose replica of a shard believes it leads.
+    /// Returns a node whose replica of a shard is in the leader state, possibly deposed.
     pub(super) fn leader(&self, group: GroupId) -> Option<(u64, Arc<Shard>)> {
         (1..=NODES).find_map(|id| Some((id, self.shard(id, group).filter(|shard| shard.group.is_leader())?)))
     }
 
-    /// The replicas of a group, of meta too, that believe they lead.
+    /// Like `leader`, for any group including meta.
     pub(super) fn led(&self, group: GroupId) -> Option<(u64, Group)> {
         let led = |id| Some((id, self.running(id)?.host.group(group).filter(Group::is_leader)?));
         (1..=NODES).find_map(led)
     }
 
-    /// The newest state of meta that any node knows.
+    /// Returns the newest meta state on any running node.
     pub(super) fn decided(&self) -> Arc<meta::State> {
         let known = (1..=NODES).filter_map(|id| Some(self.running(id)?.meta.views.current()));
         known.max_by_key(|state| state.applied).unwrap_or_default()
     }
 
-    /// The groups of all shards there are.
+    /// Returns the groups of all current shards.
     pub(super) fn groups(&self) -> Vec<GroupId> {
         self.decided().groups.keys().copied().filter(|group| group.shard().is_some()).collect()
     }
 
-    /// The clients' table as it is decided; `None` while it has no version.
+    /// Returns the clients' table at the version committed in meta; `None` while it has no version.
     pub(super) async fn table(&self) -> Option<Arc<TableSnapshot>> {
         let table = self.decided().tables.get(&tenant()).cloned()?;
         let read = self.tables.at(&dir(), Some(table.version?), |version| table.pending_at(version)).await;
@@ -294,12 +292,12 @@ impl World {
         read.map_err(|e| self.violated("catalog_and_heads_cover_once", e.to_string())).ok()
     }
 
-    /// The time on the wall, milliseconds.
+    /// The true wall time in milliseconds.
     pub(super) fn now_ms(&self) -> i64 {
         self.clock.now_ms()
     }
 
-    /// A time up to `most`.
+    /// Returns a random duration up to `max`.
     pub(super) fn draw(&self, most: Duration) -> Duration {
         Duration::from_micros(self.rng.below(most.as_micros() as u64 + 1))
     }

@@ -1,14 +1,14 @@
-//! Every acknowledged sample is in a live file of the table, or in a head whose shard has not flushed it yet: in one of them, and
-//! not in both (one logical copy). A live file is in the bucket, whole, before the catalog names it.
+//! Every acknowledged sample is either in a live file of the table or unflushed in a head, never in both (one logical
+//! copy). A file is completely uploaded before the catalog lists it.
 //!
-//! A write that is repeated after its window was closed is stored in the next generation of the window as well, and readers
-//! take the first. So what must be there once is a generation of a window.
+//! A write retried after its window closed is also stored in the window's next generation, and readers use the first.
+//! So the unit that must exist exactly once is a window generation.
 //!
-//! A compaction stores nothing that it does not take away: readers of the table that know nothing of windows count both.
+//! A compaction adds no more samples than it removes: external readers of the table would count both copies.
 //!
-//! *Invariants:* looks at the bucket itself, which neither fails nor takes time here.
+//! *Invariants:* the checks read the bucket directly, without faults or latency.
 //!
-//! *Not here:* what nodes answer (`reads_see_acks`).
+//! *Not here:* query results (`reads_see_acks`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use crate::raft::GroupId;
 use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
 
-/// A generation of a window.
+/// Group, window start and generation.
 type Part = (GroupId, i64, u32);
 
-/// Clients and times.
+/// Pairs of client and timestamp.
 type Samples = BTreeSet<(u64, i64)>;
 
-/// What the catalog ever named.
+/// All blocks that the catalog has ever listed.
 #[derive(Default)]
 pub(in super::super) struct Flushed {
     seen: BTreeSet<BlockName>,
@@ -41,12 +41,12 @@ pub(in super::super) struct Flushed {
 }
 
 impl Flushed {
-    /// How many blocks there were.
+    /// Returns the number of blocks seen.
     pub(in super::super) fn count(&self) -> usize {
         self.seen.len()
     }
 
-    /// Where a generation of a window went, the first time it is seen there; else the block that has it as well.
+    /// Records the block of a window generation. Returns the earlier block if another one already holds it.
     fn twice(&mut self, part: Part, name: &BlockName) -> Option<BlockName> {
         let first = self.parts.entry(part).or_insert_with(|| name.clone());
         (first != name).then(|| first.clone())
@@ -58,7 +58,7 @@ fn part_of(block: &Block) -> Option<Part> {
     Some((shard_group(epoch, shard), block.tags.window_start, block.tags.generation))
 }
 
-/// Looks at what the catalog names since the last time.
+/// Checks the blocks added to the catalog since the last call.
 pub(in super::super) async fn observe(world: &World) {
     let Some(table) = world.table().await else { return };
     for block in table.blocks() {
@@ -74,19 +74,19 @@ pub(in super::super) async fn observe(world: &World) {
         }
         let twice = part_of(block).and_then(|part| world.flushed.lock().twice(part, &block.name));
         if let Some(first) = twice {
-            let how = format!("{first} and {} hold the same", block.name);
+            let how = format!("{first} and {} hold the same window generation", block.name);
             world.violated("catalog_and_heads_cover_once", how);
         }
     }
 }
 
-/// Looks where all samples are, once nothing moves any more.
+/// Checks that no sample is lost, once the cluster has converged.
 pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
-    // Heads first: what is flushed meanwhile is then in both, not in neither.
+    // Read heads first, so that a concurrent flush shows up in both places rather than in neither.
     let mut heads: BTreeMap<GroupId, Samples> = BTreeMap::new();
     for (node, shard) in replicas {
         let held = look(world, *node, shard);
-        // What one replica lacks is not held.
+        // A sample counts only if every replica has it.
         let all = heads.entry(shard.group.id()).or_insert_with(|| held.clone());
         all.retain(|sample| held.contains(sample));
     }
@@ -104,7 +104,7 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     }
 }
 
-/// Looks at what every version up to `newest` added and removed.
+/// Checks that no compaction up to version `newest` added more samples than it removed.
 async fn replaced(world: &World, newest: Option<u64>) {
     let Some(newest) = newest else { return };
     let (tables, mut before) = (world.bucket.tables(), BTreeMap::new());
@@ -115,7 +115,7 @@ async fn replaced(world: &World, newest: Option<u64>) {
         };
         let live: BTreeMap<BlockName, u64> =
             table.blocks().iter().map(|block| (block.name.clone(), block.tags.samples)).collect();
-        // History that a client brought after its clock had jumped is new, too, and replaces nothing.
+        // Count only compactions: history written after a clock jump also adds blocks, but replaces none.
         let is_merged = |block: &&Arc<Block>| block.name.0.starts_with("compact-") && !before.contains_key(&block.name);
         let merged = table.blocks().iter().filter(is_merged);
         let added: u64 = merged.map(|block| block.tags.samples).sum();
@@ -129,19 +129,20 @@ async fn replaced(world: &World, newest: Option<u64>) {
     }
 }
 
-/// What a head holds, of which nothing may be in the table.
+/// Returns a head's samples, and checks that none of its open windows is already in the table.
 fn look(world: &World, node: u64, shard: &Shard) -> Samples {
     let group = shard.group.id();
     for window in shard.state.read().head.windows().iter().filter(|window| window.state == WindowState::Open) {
         if let Some(block) = world.flushed.lock().parts.get(&(group, window.start, window.generation)) {
-            world.violated("catalog_and_heads_cover_once", format!("node {node} still holds what is in {block}"));
+            world
+                .violated("catalog_and_heads_cover_once", format!("node {node} has an open window flushed to {block}"));
         }
     }
     let of = |client| head_of(shard, client).into_iter().map(move |(t, _)| (client, t));
     (0..CLIENTS).flat_map(of).collect()
 }
 
-/// What the live files hold.
+/// Returns the samples in the live files.
 async fn stored(world: &World, table: &TableSnapshot) -> Samples {
     let mut all = BTreeSet::new();
     for block in table.blocks() {

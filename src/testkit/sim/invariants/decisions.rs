@@ -1,10 +1,10 @@
-//! Decisions about rules, as soon as a replica of the alerting group has applied them: equal replicas have equal states, the slots of a
-//! group follow each other, series end once, and alerts follow from results. That all results of a decision come from one evaluation
-//! needs no look: they are one entry.
+//! Checks each rule decision when a replica of the alerting group applies it: replicas have equal states at equal
+//! indexes, a group's slots are consecutive, series go stale exactly once, and alert states follow from the results. A
+//! decision is one entry, so its results always come from one evaluation and that needs no check.
 //!
-//! *Invariants:* looks at states only, never at how they came about: what an owner computed is computed here anew.
+//! *Invariants:* the checks read only states, and recompute what the owner computed.
 //!
-//! *Not here:* whether groups go on at all (`rulers_go_on`).
+//! *Not here:* whether groups make progress (`rulers_go_on`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
 use crate::rules::file::RuleKind;
 
-/// How much too early a slot may be decided, milliseconds: clocks are compared over a network that takes time.
+/// How early a slot may be decided, in milliseconds: network latency limits the accuracy of clock comparison.
 const EARLY_MS: i64 = 1_000;
 
-/// A sample of a rule, by its series and time.
+/// The value bits of rule samples, by series and timestamp.
 pub(in super::super) type Results = BTreeMap<(Labels, i64), u64>;
 
 /// All decisions so far.
 #[derive(Default)]
 pub(in super::super) struct Decisions {
-    /// What the state was after each entry, and on which node that was seen first.
+    /// For each log index, the first node seen at it and the digest of its state.
     states: BTreeMap<u64, (u64, u64)>,
     /// Each group after each of its steps.
     groups: BTreeMap<GroupKey, BTreeMap<Position, Arc<RuleGroup>>>,
@@ -41,7 +41,7 @@ pub(in super::super) struct Decisions {
 }
 
 impl Decisions {
-    /// Looks at the state of a replica after an entry.
+    /// Checks the state of a replica after it has applied an entry.
     pub(in super::super) fn observe(&mut self, world: &Arc<World>, node: u64, state: &State) {
         if state.applied == 0 {
             return;
@@ -51,7 +51,7 @@ impl Decisions {
         let digest = hash.digest();
         let (first, known) = *self.states.entry(state.applied).or_insert((node, digest));
         if known != digest {
-            let how = format!("entry {}: node {node} has another state than node {first}", state.applied);
+            let how = format!("entry {}: the states of nodes {node} and {first} differ", state.applied);
             world.violated("equal_machines", how);
         }
         for (key, group) in &state.groups {
@@ -70,7 +70,7 @@ impl Decisions {
             }
             if let Some(before) = before {
                 if before.jump != group.jump {
-                    world.count("slots left out");
+                    world.count("slots skipped");
                     continue;
                 }
                 check(world, key, &before, group, at);
@@ -78,13 +78,13 @@ impl Decisions {
             self.last.insert(key.clone(), results(group, at));
             if let Some(owner) = Owners::of(state).of_group(key) {
                 let world = Arc::clone(world);
-                // The owner has not heard of it yet, and has written nothing.
+                // The owner has not received the reply yet, so it has written nothing.
                 tokio::spawn(async move { aimed(&world, owner.0, 10, "after a decision") });
             }
         }
     }
 
-    /// What every read must find from now on.
+    /// Returns the samples that every later read must return.
     pub(in super::super) fn written(&self) -> Results {
         self.written.clone()
     }
@@ -99,7 +99,7 @@ impl Decisions {
 fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: Position) {
     let next = before.next(key);
     if next != Some(at) {
-        world.violated("no_gap", format!("{}: {at:?} is decided and not {next:?}", key.name));
+        world.violated("no_gap", format!("{}: {at:?} was decided, expected {next:?}", key.name));
     }
     let step = group.definition.step(at.step);
     let series_of = |group: &RuleGroup| -> BTreeSet<Labels> {
@@ -109,7 +109,7 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
     let mut ended: Vec<Labels> = group.rules[step.clone()].iter().flat_map(|rule| rule.ended.clone()).collect();
     ended.sort();
     if ended != gone {
-        world.violated("stale_once", format!("{} at {at:?}: {ended:?} end and not {gone:?}", key.name));
+        world.violated("stale_once", format!("{} at {at:?}: {ended:?} went stale, expected {gone:?}", key.name));
     }
     for number in step {
         let RuleKind::Alert(rule) = &group.definition.group.rules[number].kind else { continue };
@@ -129,12 +129,13 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
         let follows = advance(&mut times, &present.collect(), at.slot, timing).is_ok() && times == state.alert_times();
         if !follows {
             let (name, now) = (&rule.name, state.alert_times());
-            world.violated("alerts_follow", format!("{name} at {at:?}: {now:?} does not follow, {times:?} does"));
+            world.violated("alerts_follow", format!("{name} at {at:?}: alerts are {now:?}, expected {times:?}"));
         }
     }
 }
 
-/// The times of a rule's alerts before an evaluation. While senders catch up, that of a pending alert that is not found does not count.
+/// Returns a rule's alert times before an evaluation. While senders catch up, time during which a pending alert is
+/// absent from the result does not count towards its `for` duration.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> Alerts {
     let last = before.rules[rule].evaluated_at.max(before.jump.map(|jump| jump.to));
     let unseen = last.filter(|_| before.is_blind(slot)).map(|last| slot - last);
@@ -149,7 +150,7 @@ fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> 
     before.alerts_before(rule).iter().map(time).collect()
 }
 
-/// The samples of a step. Of two rules that give a series the first counts.
+/// Returns the samples of a step. If two rules produce the same series, the first wins.
 fn results(group: &RuleGroup, at: Position) -> Results {
     let (mut results, t) = (Results::new(), at.slot - group.definition.query_offset_ms);
     for number in group.definition.step(at.step) {

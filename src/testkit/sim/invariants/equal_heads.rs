@@ -1,4 +1,4 @@
-//! Replicas that have applied the same entries hold the same.
+//! Replicas that have applied the same entries have identical heads.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use super::head_of;
 use crate::ingest::ingester::Shard;
 use crate::raft::GroupId;
 
-/// What heads held after each index, and on which node that was seen first.
+/// For each group and log index, the first node seen at it and the digest of its head.
 #[derive(Default)]
 pub(in super::super) struct EqualHeads(BTreeMap<(GroupId, u64), (u64, u64)>);
 
 impl EqualHeads {
-    /// Looks at all heads now.
+    /// Compares the current heads of all replicas.
     pub(in super::super) fn observe(&mut self, world: &World) {
         for group in world.groups() {
             for node in 1..=NODES {
@@ -22,7 +22,7 @@ impl EqualHeads {
                 let (index, digest) = (shard.group.applied_index(), digest(&shard));
                 let (first, held) = *self.0.entry((group, index)).or_insert((node, digest));
                 if held != digest {
-                    let how = format!("group {group} at {index}: node {node} holds other samples than node {first}");
+                    let how = format!("group {group} at {index}: the heads of nodes {node} and {first} differ");
                     world.violated("equal_heads", how);
                 }
             }

@@ -1,4 +1,4 @@
-//! While all nodes answer, a tenant gets exactly the active series it may have, through however many nodes they come at once.
+//! While all nodes are reachable, a tenant's series limit is exact, even under concurrent writes through all of them.
 
 use std::sync::Arc;
 
@@ -11,16 +11,15 @@ use crate::model::{Batch, Labels, SampleRow, TenantId};
 
 /// How many series [`limited_tenant`] may have.
 pub(in super::super) const SERIES_LIMIT: u64 = 30;
-/// New series that each node brings.
+/// The number of new series written through each node.
 const SERIES: u64 = 12;
 
-/// The tenant that is limited.
 pub(in super::super) fn limited_tenant() -> TenantId {
     TenantId::new("limited").unwrap_or_else(|_| TenantId::anonymous())
 }
 
-/// Brings more new series than there is room for. Only where nodes compare their clocks they know of each other who is alive, and
-/// with that who grants room.
+/// Writes more new series than the quota allows. Runs only when nodes compare clocks: only then do they track each
+/// other's liveness, which determines the quota coordinator.
 pub(super) async fn check(world: &Arc<World>) {
     if !world.compares_clocks {
         return;
@@ -45,7 +44,7 @@ pub(super) async fn check(world: &Arc<World>) {
                 stored += outcome.samples;
                 refused += outcome.rejected.count(Reason::MaxSeriesPerUser);
             }
-            Err(e) => return world.violated("limits_are_exact", format!("nothing is broken, and yet: {e}")),
+            Err(e) => return world.violated("limits_are_exact", format!("write failed without faults: {e}")),
         }
     }
     if (stored, refused) != (SERIES_LIMIT, NODES * SERIES - SERIES_LIMIT) {

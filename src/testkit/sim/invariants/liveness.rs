@@ -1,5 +1,5 @@
-//! Once all faults have ended, every client is served and every node serves, the replicas are where they should be and hold the same, and the bucket
-//! has what was decided, all within a bounded time. Then every node answers everything.
+//! Within a bounded time after faults end, every client and every node completes a write, replicas match their
+//! placement and each other, and the bucket holds all committed catalog versions. Then every node serves all samples.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use crate::meta::membership::attainable;
 use crate::model::TimeRange;
 use crate::raft::GroupId;
 
-/// For every client to be served, and after that for everything to settle.
+/// The time limit for each stage: serving all clients, converging, reading.
 const WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits until every client is served, and every node has served one.
+/// Waits until every client and every node has completed a write.
 pub(in super::super) async fn check(world: &Arc<World>) {
     let healed = Instant::now();
     loop {
@@ -40,7 +40,7 @@ pub(in super::super) async fn check(world: &Arc<World>) {
     }
 }
 
-/// The replicas of all groups once they are where they should be and equal; `None` if that takes too long.
+/// Waits until all replicas match their placement and have caught up, and returns them; `None` on timeout.
 pub(super) async fn settled(world: &Arc<World>) -> Option<Vec<(u64, Arc<Shard>)>> {
     let began = Instant::now();
     loop {
@@ -61,10 +61,10 @@ pub(super) async fn settled(world: &Arc<World>) -> Option<Vec<(u64, Arc<Shard>)>
     }
 }
 
-/// The replicas of a group, or why they are not what they should be.
+/// Returns the replicas of a group, or the reason why it has not converged.
 fn of_group(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Arc<Shard>)>, String> {
     let not = |what: &str| format!("group {group}: {what}");
-    let wanted = state.groups.get(&group).ok_or_else(|| not("nobody placed it"))?;
+    let wanted = state.groups.get(&group).ok_or_else(|| not("has no placement"))?;
     let (node, leader) = world.leader(group).ok_or_else(|| not("has no leader"))?;
     if world.compares_clocks && world.nodes[&node].clock.skew_ms().abs() > CLOCK_TOLERANCE_MS {
         return Err(not("it is led by a node whose clock is wrong"));
@@ -72,12 +72,12 @@ fn of_group(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Ar
     let members = leader.group.members();
     if members.is_joint() || members.voters != attainable(wanted, &members).replicas || !members.learners.is_empty() {
         let wanted = &wanted.replicas;
-        return Err(not(&format!("its members are not those wanted: {members:?} instead of {wanted:?}")));
+        return Err(not(&format!("its members do not match the placement: {members:?} instead of {wanted:?}")));
     }
     let here = members.voters.values().map(|node| Some((node.0, world.shard(node.0, group)?)));
     let here: Vec<_> = here.collect::<Option<_>>().ok_or_else(|| not("a replica is down"))?;
     if here.iter().any(|(_, shard)| shard.group.applied_index() != leader.group.applied_index()) {
-        return Err(not("its replicas do not become equal"));
+        return Err(not("its replicas do not converge"));
     }
     match leader.state.read().ledger.closed.is_empty() {
         true => Ok(here),
@@ -85,13 +85,13 @@ fn of_group(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Ar
     }
 }
 
-/// Has every node answer everything, as soon as it can.
+/// Reads every client's samples through every node, retrying until each read succeeds.
 pub(super) async fn every_node_answers(world: &Arc<World>) {
     let began = Instant::now();
     for (node, client) in (1..=NODES).flat_map(|node| (0..CLIENTS).map(move |client| (node, client))) {
         while let Err(why) = reads_see_acks::check(world, node, client, TimeRange::all()).await {
             if began.elapsed() > WITHIN {
-                return world.violated("liveness", format!("node {node} does not answer a read: {why}"));
+                return world.violated("liveness", format!("node {node} cannot serve a read: {why}"));
             }
             tokio::time::sleep(POLL).await;
         }

@@ -1,4 +1,4 @@
-//! What must hold, one file each; what is noticed in one line is where it would break (docs/decisions/0008).
+//! The simulator's invariants, one per file. One-line checks live where they can fail (docs/decisions/0008).
 
 pub(super) mod catalog_and_heads_cover_once;
 mod decisions;
@@ -27,7 +27,7 @@ use super::world::World;
 use crate::ingest::ingester::Shard;
 use crate::model::{Columns, Matcher, TimeRange};
 
-/// What a replica's head holds of a client, now.
+/// Returns a client's samples in a replica's head.
 pub(super) fn head_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
     let matchers = [Matcher::equal("client", &client.to_string())];
     let found = shard.state.read().head.select(&tenant(), &matchers, TimeRange::all());
@@ -42,14 +42,14 @@ pub(super) fn head_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
     all
 }
 
-/// Looks at what must hold at any moment.
+/// Checks the invariants that hold at all times.
 pub(super) async fn observe(world: &World) {
     world.heads.lock().observe(world);
     heads_are_recent::observe(world);
     catalog_and_heads_cover_once::observe(world).await;
 }
 
-/// What must hold once everything has settled.
+/// Checks the invariants that hold once the cluster has converged.
 pub(super) async fn at_the_end(world: &Arc<World>) {
     if let Some(replicas) = liveness::settled(world).await {
         observe(world).await;

@@ -1,5 +1,5 @@
-//! A read that begins after an acknowledgement sees what was acknowledged, and what any read before it has seen, from whatever
-//! node, whether it is in heads or in blocks by then (a promise of the design: reads are linearizable), or fails because something is away.
+//! Reads are linearizable. On any node, a read returns every sample that was acknowledged or read before it began,
+//! whether in heads or in blocks, or else fails as unavailable.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,24 +10,23 @@ use super::super::world::World;
 use crate::error::Kind;
 use crate::model::TimeRange;
 
-/// For an answer.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Asks a node for a client's samples; an error says why there is no answer.
+/// Reads a client's samples from a node and checks them. `Err` gives the reason why the read did not complete.
 pub(in super::super) async fn check(
     world: &Arc<World>,
     node: u64,
     client: u64,
     range: TimeRange,
 ) -> Result<(), String> {
-    let running = world.running(node).ok_or("it is down")?;
+    let running = world.running(node).ok_or("node is down")?;
     let promised = world.history.lock().promised(client, range);
     let answer = tokio::time::timeout(PATIENCE, select(&running, client, range)).await;
     if !running.alive.load(Ordering::Relaxed) {
-        // A node that died meanwhile answers nobody.
-        return Err("it died".to_owned());
+        // A node that crashed meanwhile could not have responded.
+        return Err("node crashed".to_owned());
     }
-    let read = match answer.map_err(|_| "no answer in time")? {
+    let read = match answer.map_err(|_| "read timed out")? {
         Ok(read) => read,
         Err(e) if matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => return Err(e.message),
         Err(e) => {

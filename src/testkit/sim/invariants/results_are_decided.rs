@@ -1,4 +1,5 @@
-//! Series of rules hold what was decided and nothing else, and what was decided is readable from every node once the next step is.
+//! Rule series contain only decided samples, and a step's samples are readable on every node once the next step is
+//! decided.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,18 +11,17 @@ use super::super::world::World;
 use crate::error::Kind;
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
 
-/// For an answer.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// Asks a node for all results of rules; an error says why there is no answer.
+/// Reads all rule results from a node and checks them. `Err` gives the reason why the read did not complete.
 pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(), String> {
-    let running = world.running(node).ok_or("it is down")?;
+    let running = world.running(node).ok_or("node is down")?;
     let written = world.decisions.lock().written();
     let matcher = Matcher::new(METRIC_NAME, MatchOp::Regex, "r:.+|ALERTS.*").map_err(|e| e.to_string())?;
     let asked = select_of(&running, tenant(), matcher, TimeRange::all());
-    let answer = tokio::time::timeout(PATIENCE, asked).await.map_err(|_| "no answer in time")?;
+    let answer = tokio::time::timeout(PATIENCE, asked).await.map_err(|_| "read timed out")?;
     if !running.alive.load(Ordering::Relaxed) {
-        return Err("it died".to_owned());
+        return Err("node crashed".to_owned());
     }
     let read = match answer {
         Ok(read) => read,
@@ -38,7 +38,7 @@ pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(),
             let sample = (labels.clone(), t);
             missing.remove(&sample);
             if !decisions.has(&sample, v.to_bits()) {
-                world.violated("only_decided", format!("node {node}: {labels} is {v} at {t}, which nobody decided"));
+                world.violated("only_decided", format!("node {node}: {labels} is {v} at {t}, but was never decided"));
             }
         }
     }

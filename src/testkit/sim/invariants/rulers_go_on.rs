@@ -1,5 +1,5 @@
-//! Once all faults have ended every group of rules is at its newest slot soon, every node has all results, and every Alertmanager knows
-//! which alerts fire.
+//! Soon after faults end, every rule group reaches its newest slot, every node serves all results, and every
+//! Alertmanager has the firing alerts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::alerting::state::RuleGroup;
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
 
-/// For groups to be at their newest slot.
+/// The time limit for groups to reach their newest slot.
 const WITHIN: Duration = Duration::from_secs(60);
-/// For Alertmanagers: alerts are sent again each minute.
+/// The time limit for Alertmanagers to be up to date; alerts are resent every minute.
 const TOLD_WITHIN: Duration = Duration::from_secs(130);
-/// How old the newest slot may be, milliseconds.
+/// The maximum age of a group's newest slot, in milliseconds.
 const LATE_MS: i64 = 3_000;
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits until it is so.
+/// Waits for each condition in turn, and records a violation on timeout.
 pub(in super::super) async fn check(world: &Arc<World>) {
     if !world.has_rules() {
         return;
@@ -32,7 +32,7 @@ pub(in super::super) async fn check(world: &Arc<World>) {
     for node in 1..=NODES {
         while let Err(why) = results_are_decided::check(world, node).await {
             if began.elapsed() > WITHIN {
-                return world.violated("goes_on", format!("node {node} does not answer what rules gave: {why}"));
+                return world.violated("goes_on", format!("node {node} cannot serve rule results: {why}"));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -50,7 +50,7 @@ async fn wait(world: &World, name: &'static str, within: Duration, holds: fn(&Wo
     }
 }
 
-/// The groups of rules as the replica has them that has applied most.
+/// Returns the rule groups of the replica with the highest applied index.
 fn groups(world: &World) -> Vec<Arc<RuleGroup>> {
     let states = (1..=NODES).filter_map(|id| world.running(id)?.rules);
     let newest = states.max_by_key(|rules| rules.client.state.read().applied);
@@ -64,7 +64,7 @@ fn are_newest(world: &World) -> Result<(), String> {
     }
     let old = groups.iter().find(|group| group.position.is_none_or(|at| at.slot < now - LATE_MS));
     old.map_or(Ok(()), |group| {
-        Err(format!("group {} is at {:?}, and it is {now}", group.definition.group.name, group.position))
+        Err(format!("group {} is at {:?}, but the time is {now}", group.definition.group.name, group.position))
     })
 }
 
@@ -82,13 +82,13 @@ fn are_told(world: &World) -> Result<(), String> {
         let known: BTreeMap<String, String> =
             known.map(|(labels, (starts, _))| (labels.clone(), starts.clone())).collect();
         if known != firing {
-            return Err(format!("Alertmanager {name} takes {known:?} for firing, and {firing:?} are"));
+            return Err(format!("Alertmanager {name} has {known:?} firing, expected {firing:?}"));
         }
     }
     Ok(())
 }
 
-/// Labels as alerts have them when they are sent.
+/// Formats labels as they are sent to Alertmanager.
 fn shown(labels: &Labels) -> String {
     let labels: BTreeMap<&str, &str> = labels.iter().collect();
     serde_json::json!(labels).to_string()

@@ -1,4 +1,5 @@
-//! Samples that a node calls settled are final, as long as their history is the same: kept steps of queries stand on them.
+//! Samples that a node reports as settled never change while the table's history is unchanged. The results cache relies
+//! on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,20 +12,19 @@ use crate::model::TimeRange;
 use crate::query::settled::Settled;
 use crate::query::{Job, QueryKind};
 
-/// For an answer.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What a process of a node once said, by node and client.
+/// The previous read, by node and client.
 pub(in super::super) type Said = BTreeMap<(u64, u64), Read>;
 
-/// Timestamps of a client that were settled.
+/// A client's settled timestamps, as reported by one process.
 pub(in super::super) struct Read {
     process: Arc<AtomicBool>,
     settled: Settled,
     times: Vec<i64>,
 }
 
-/// Asks a node what of a client's samples is settled, and compares it with what it said before.
+/// Reads a client's settled samples from a node and compares them with the previous read.
 pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
     let Some(running) = world.running(node) else { return };
     let job = Job { tenant: tenant(), kind: QueryKind::Range, text: String::new(), times: None };
