@@ -1,4 +1,4 @@
-//! `metrolith rules`: what it prints, and with which code it ends.
+//! `metrolith rules`: output and exit codes.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -29,7 +29,7 @@ fn rule_files_are_checked_with_the_codes_of_promtool() {
     let (code, said) = rules(dir.path(), &["check", "good.yml", "bad.yml"]);
     assert_eq!(code, Some(1));
     assert!(said.contains("bad.yml: 5:11: group \"g\", rule 1, \"A\": could not parse expression: 1:6"), "{said}");
-    assert_eq!(rules(dir.path(), &["check", "twice.yml"]).0, Some(0), "it could be better");
+    assert_eq!(rules(dir.path(), &["check", "twice.yml"]).0, Some(0), "lint warnings are not fatal");
     let (code, said) = rules(dir.path(), &["check", "--lint-fatal", "twice.yml"]);
     assert!(code == Some(3) && said.contains("1 duplicate rule(s) found."), "{code:?} {said}");
     assert_eq!(rules(dir.path(), &["check", "none.yml"]).0, Some(1));

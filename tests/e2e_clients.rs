@@ -1,5 +1,4 @@
-//! Programs that others wrote ask a node: promtool, curl, Python clients, a Prometheus that reads from it, a browser, Grafana's
-//! calls.
+//! Third-party clients against a node: promtool, curl, Python libraries, Prometheus, a browser and Grafana's requests.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -20,7 +19,7 @@ use support::program::Program;
 use support::writer::{Row, encode, send};
 use support::{now_ms, prometheus, python, tool, until};
 
-/// A node with `m{series="0"|"1"}`, a value each ten seconds for five minutes; the last of them was just now.
+/// Starts a node with `m{series="0"|"1"}`, sampled every ten seconds over the last five minutes.
 async fn node_with_data(setup: &Setup) -> (Node, i64) {
     let node = setup.start().await;
     let end = now_ms() / 10_000 * 10_000;
@@ -94,7 +93,7 @@ async fn a_prometheus_reads_from_a_node_what_the_node_answers_itself() {
         if flushed {
             node.api.flush().await;
         }
-        // Windows whose left edge no sample lies on: it belongs to them in Debian's version and not in today's.
+        // No sample lies on a window's left edge, which is inclusive in Debian's Prometheus but not in current ones.
         for query in ["m", "m{series!~\"0|x\"}[115s]", "sum_over_time(m[175s])", "sum(m offset 1m)", "none"] {
             let own = node.api.instant(query, end).await.unwrap();
             let read = other.api.instant(query, end).await.unwrap();
@@ -172,7 +171,7 @@ async fn a_prometheus_federates_native_histograms_from_a_node() {
     node.stop().await;
 }
 
-/// Series of `big`, whose newest samples are over 10 MB of text.
+/// The number of series of `big`; an instant query over them returns more than 10 MB.
 const MANY: usize = 10_000;
 const LARGE: usize = 10_000_000;
 
@@ -202,7 +201,7 @@ async fn programs_fetch_a_large_answer_compressed() {
 
     let plain = node.api.plain().instant("big", t).await.unwrap();
     assert!(plain.to_string().len() > LARGE);
-    assert!(node.api.instant("big", t).await.unwrap() == plain, "compressed for the tests' own client, it differs");
+    assert!(node.api.instant("big", t).await.unwrap() == plain, "the compressed response differs");
 
     let (answer, headers) = (dir.path().join("answer"), dir.path().join("headers"));
     let fetched = Command::new(curl)
@@ -214,7 +213,7 @@ async fn programs_fetch_a_large_answer_compressed() {
     let headers = std::fs::read_to_string(headers).unwrap().to_lowercase();
     assert!(headers.contains("\ncontent-encoding: "), "not compressed:\n{headers}");
     let answer: Value = serde_json::from_slice(&std::fs::read(answer).unwrap()).unwrap();
-    assert!(answer["data"]["result"] == plain, "curl's answer differs");
+    assert!(answer["data"]["result"] == plain, "curl's response differs");
 
     let said = python::run(&python, "clients/large_answer.py", &[&url], &[]);
     assert!(said["encoding"].is_string(), "not compressed: {said}");
@@ -239,7 +238,7 @@ async fn a_prometheus_reads_and_federates_a_large_answer() {
          static_configs:\n  - targets: ['{}']\n",
         node.api.url.strip_prefix("http://").unwrap()
     );
-    // Federation first: it leaves out what is older than five minutes.
+    // Federate first, because federation omits samples older than five minutes.
     for (name, config) in [("federating", federating), ("reading", reading)] {
         let own = dir.path().join(name);
         std::fs::create_dir(&own).unwrap();
@@ -254,7 +253,7 @@ async fn a_prometheus_reads_and_federates_a_large_answer() {
     node.stop().await;
 }
 
-/// Grafana and other pages ask with `fetch`, which always wants compression.
+/// Grafana and other web pages use `fetch`, which always requests compression.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_browser_fetches_a_large_answer() {
     let Some(chromium) = tool("chromium") else { return };
@@ -281,19 +280,19 @@ async fn a_browser_fetches_a_large_answer() {
         .args(["--disable-component-update", "--disable-sync"])
         .arg(format!("--user-data-dir={}", dir.path().join("chromium").display()));
     if rustix::process::geteuid().is_root() {
-        // It does not start as root otherwise.
+        // Chromium does not start as root otherwise.
         command.arg("--no-sandbox");
     }
     command.arg(format!("http://{address}/"));
     let browser = Program::start("chromium", dir.path(), command);
     let found = tokio::time::timeout(Duration::from_secs(120), told.recv()).await;
-    assert_eq!(found.expect("the page says nothing"), Some(MANY.to_string()), "{}", browser.tail());
+    assert_eq!(found.expect("the page reported no result"), Some(MANY.to_string()), "{}", browser.tail());
     drop(browser);
     pages.abort();
     node.stop().await;
 }
 
-/// What Grafana's Prometheus data source asks when it is saved, when its explorer opens, and on a panel.
+/// Replays the requests of Grafana's Prometheus data source: on saving, on opening Explore, and for a panel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_calls_of_grafana_are_answered() {
     let dir = tempfile::tempdir().unwrap();
@@ -335,7 +334,7 @@ async fn slow_queries_are_logged_with_what_they_cost() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("query-slow-log-threshold", "1ms");
     let (node, end) = node_with_data(&setup).await;
-    // 11 000 steps take longer than a millisecond on any machine; two windows are in it.
+    // 11,000 steps take more than a millisecond on any machine; the range spans two windows.
     let start = end - 10_999_000;
     node.api.range("sum by (series) (rate(m[1m]))\n", start, end, 1000).await.unwrap();
     node.api.instant("sum(", end).await.unwrap_err();
@@ -360,6 +359,6 @@ async fn slow_queries_are_logged_with_what_they_cost() {
     ] {
         assert!(line.contains(part), "{part} in {line}");
     }
-    assert!(!log.contains("query=sum("), "what is no PromQL is not slow");
+    assert!(!log.contains("query=sum("), "a parse error is not a slow query");
     node.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Several real nodes: what one of them acknowledged, all of them answer, whoever dies.
+//! A cluster of real nodes: every node serves all acknowledged writes, whichever node crashes.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -17,19 +17,19 @@ use support::writer::{Ledger, encode, send};
 use support::{now_ms, until};
 
 const METRIC: &str = "cluster_test";
-/// Writers at the same time, each with its own series.
+/// The number of concurrent writers, each with its own series.
 const WRITERS: usize = 4;
 /// Series of one writer, all in one request.
 const SERIES: usize = 25;
-/// Milliseconds between a writer's requests, in timestamps.
+/// The timestamp increment between requests, in milliseconds.
 const STEP_MS: i64 = 100;
 /// Few shards, so that a debug build moves them quickly.
 const SHARDS: &[(&str, &str)] = &[("shards", "4")];
 
-/// Writers that send to every node in turn until they are told to end.
+/// Writers that send to the nodes round-robin until stopped.
 struct Load {
     end: Arc<AtomicBool>,
-    /// Longest time without an acknowledgement, milliseconds.
+    /// The longest time without an acknowledgement, in milliseconds.
     longest_gap: Arc<AtomicU64>,
     next: Arc<AtomicI64>,
     writers: Vec<tokio::task::JoinHandle<Ledger>>,
@@ -67,7 +67,7 @@ impl Load {
         Self { end, longest_gap, next, writers }
     }
 
-    /// Ends the writers; what they sent, and up to when.
+    /// Stops the writers. Returns their ledger and the end of the written time range.
     async fn end(self) -> (Ledger, i64) {
         self.end.store(true, Ordering::SeqCst);
         let mut all = Ledger::default();
@@ -79,7 +79,7 @@ impl Load {
     }
 }
 
-/// Every running node holds all of it, and all of them the same.
+/// Checks that every running node returns all acknowledged samples, and that their results are identical.
 async fn check(cluster: &Cluster, ledger: &Ledger, base: i64, to: i64) {
     let apis = cluster.apis();
     let query = format!("{METRIC}[{}ms]", to - base + 1);
@@ -90,7 +90,7 @@ async fn check(cluster: &Cluster, ledger: &Ledger, base: i64, to: i64) {
         let text = found.to_string();
         match &first {
             None => first = Some(text),
-            Some(first) => assert!(*first == text, "node {n} answers something else than the first"),
+            Some(first) => assert!(*first == text, "node {n} and the first node return different results"),
         }
     }
 }
@@ -113,7 +113,7 @@ async fn what_is_acknowledged_by_one_node_is_answered_by_all() {
     cluster.stop_all().await;
 }
 
-/// How often a node merged what others had aggregated.
+/// Returns how many distributed queries a node has merged.
 async fn merged(api: &Api) -> u64 {
     let (_, text) = api.get("/metrics").await.unwrap();
     let line = text.lines().find_map(|l| l.strip_prefix("metrolith_query_distributed_total{outcome=\"Merged\"} "));
@@ -129,7 +129,7 @@ async fn nodes_that_have_a_part_of_the_shards_aggregate_for_each_other_and_answe
     let mut ledger = Ledger::default();
     for round in 0..40 {
         if round == 20 {
-            // From here on it is a block of several shards, blocks of one each, and heads.
+            // The data ends up in a multi-shard block, single-shard blocks and heads.
             for api in &apis {
                 api.flush().await;
             }
@@ -149,7 +149,7 @@ async fn nodes_that_have_a_part_of_the_shards_aggregate_for_each_other_and_answe
         format!("sum(rate({METRIC}[1m])) / count(rate({METRIC}[1m]))"),
     ] {
         let path = format!("/api/v1/query_range?query={query}&{range}");
-        // Where samples are counted everything is evaluated by the node that was asked.
+        // With per-step statistics, the receiving node evaluates the entire query itself.
         let (status, whole) = apis[0].get(&format!("{path}&stats=all")).await.unwrap();
         let whole: serde_json::Value = serde_json::from_str(&whole).unwrap();
         assert_eq!(status, 200, "{whole}");
@@ -179,7 +179,7 @@ async fn one_call_writes_the_samples_of_all_nodes_to_the_bucket() {
     let flushed = command(&apis[2].url, &["flush"]).await;
     assert!(flushed.status.success(), "{flushed:?}");
     for api in &apis {
-        // Figures are a second old.
+        // The metrics lag by up to a second.
         until("memory to be empty, and the catalog in the bucket", Duration::from_secs(10), || async {
             let (_, metrics) = api.get("/metrics").await.unwrap();
             let is_zero = |name: &str| metrics.lines().any(|line| line == format!("{name} 0"));
@@ -310,7 +310,7 @@ async fn another_number_of_shards_takes_over_under_load() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (status, said) = apis[1].post("/api/v1/admin/cluster/reshard?shards=5", &[], Vec::new()).await.unwrap();
     assert_eq!(status, 204, "{said}");
-    // The old shards take nothing anymore, bring what they hold into the table, and are forgotten.
+    // The old shards are sealed, flushed and then removed.
     support::until("the old epoch to retire", Duration::from_secs(120), || async {
         let status = cluster.status().await?;
         (status["epochs"].as_array()?.len() == 1 && status["shards"] == 5).then_some(())
@@ -322,15 +322,15 @@ async fn another_number_of_shards_takes_over_under_load() {
     cluster.stop_all().await;
 }
 
-/// Waits until nothing ticks on any running node.
-/// Four shards, and rules and alerts, of which there are none.
+/// The groups that quiesce: four shards and the alerting group, which has no rules.
 const SILENT: u64 = 5;
 
+/// Waits until every running node reports `groups` quiesced groups.
 async fn all_silent(cluster: &Cluster, groups: u64) {
     let apis = cluster.apis();
     let want = format!("metrolith_raft_quiet_groups {groups}\n");
     for n in cluster.running() {
-        support::until("groups to fall silent", Duration::from_secs(60), || async {
+        support::until("groups to quiesce", Duration::from_secs(60), || async {
             let (_, text) = apis[n].get("/metrics").await.ok()?;
             text.contains(&want).then_some(())
         })
@@ -348,14 +348,14 @@ async fn groups_that_fell_silent_take_writes_again_also_when_their_leader_has_di
     let mut ledger = Ledger::default();
     all_silent(&cluster, SILENT).await;
     ledger.write(&apis[1], METRIC, 0..100, base).await;
-    assert_eq!(ledger.acknowledged(), 100, "silent groups take a write at once");
+    assert_eq!(ledger.acknowledged(), 100, "quiesced groups accept a write immediately");
     ledger.check(&apis[2], METRIC, base, base).await.unwrap();
     all_silent(&cluster, SILENT).await;
-    // Leads are spread, so this one leads something; nobody hears it go.
+    // Leadership is spread, so this node leads a group. Quiesced followers have no heartbeat to miss.
     cluster.kill9(2);
     ledger.write(&apis[0], METRIC, 0..100, base + STEP_MS).await;
     assert_eq!(ledger.acknowledged(), 200, "the others have found another leader");
-    // Its groups have two replicas left: one that moved to nobody would stop them.
+    // Its groups have two live replicas left; moving one with no target available would stall them.
     let (status, said) = apis[0].post("/api/v1/admin/cluster/drain?node=n1", &[], Vec::new()).await.unwrap();
     assert!(status == 400 && said.contains("do not answer: n2"), "{status} {said}");
     check(&cluster, &ledger, base, base + STEP_MS).await;
@@ -364,7 +364,7 @@ async fn groups_that_fell_silent_take_writes_again_also_when_their_leader_has_di
     cluster.stop_all().await;
 }
 
-/// `metrolith cluster`, as operators type it.
+/// Runs `metrolith cluster`.
 async fn command(url: &str, args: &[&str]) -> std::process::Output {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
     command.args(["cluster", "--url", url]).args(args).output().await.unwrap()
@@ -375,7 +375,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 1, SHARDS).await;
     let base = now_ms() - 50 * 60 * 1000;
-    // Writers keep to the first three nodes: it is others that leave.
+    // Writers use only the first node, which never leaves.
     let first = cluster.apis();
     let load = Load::start(&first, base);
     for _ in 0..4 {

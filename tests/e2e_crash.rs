@@ -1,4 +1,4 @@
-//! kill -9 at any moment: what was acknowledged is there after the restart, and nothing is there twice.
+//! After `kill -9` at any moment, a restarted node has every acknowledged sample exactly once.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -21,14 +21,14 @@ use support::now_ms;
 use support::writer::{Ledger, Outcome, value_of};
 
 const METRIC: &str = "crash_test";
-/// Writers at the same time, each with its own series.
+/// The number of concurrent writers, each with its own series.
 const WRITERS: usize = 4;
 /// Series of one writer, all in one request.
 const SERIES: usize = 25;
-/// Milliseconds between a writer's requests, in timestamps.
+/// The timestamp increment between a writer's requests, in milliseconds.
 const STEP_MS: i64 = 100;
 
-/// Writers that go on until the server is gone.
+/// Writers that run until the server becomes unreachable.
 struct Load {
     gone: Arc<AtomicBool>,
     writers: Vec<tokio::task::JoinHandle<Ledger>>,
@@ -48,7 +48,7 @@ impl Load {
                         if !ledger.write(&api, METRIC, series.clone(), t).await {
                             break;
                         }
-                        // A client that lost the answer sends the same again: that must not count twice.
+                        // A client that lost the response retries; the samples must not be stored twice.
                         if (t / STEP_MS) % 7 == 0 && !ledger.write(&api, METRIC, series.clone(), t).await {
                             break;
                         }
@@ -82,7 +82,7 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
         let before = ledger.acknowledged();
         let load = Load::start(&node.api, &next);
         tokio::time::sleep(Duration::from_millis(rng.random_range(150..600))).await;
-        // Now and then the kill falls into a flush.
+        // Every third kill races with a flush.
         let flush = (kill % 3 == 2).then(|| {
             let api = node.api.clone();
             tokio::spawn(async move { api.post("/api/v1/admin/flush", &[], Vec::new()).await })
@@ -91,7 +91,7 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
         node.program.kill9();
         load.end(&mut ledger).await;
         if let Some(flush) = flush {
-            // It may have been answered before the kill or not.
+            // The flush may or may not have completed before the kill.
             let _ = flush.await.unwrap();
         }
         assert!(ledger.acknowledged() > before, "nothing was acknowledged in round {kill}");
@@ -105,7 +105,7 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
     println!("{} acknowledged samples, {KILLS} kills", ledger.acknowledged());
 }
 
-/// Crash points of the sources, by their names.
+/// Returns the names of all crash points in the sources.
 fn crash_points() -> BTreeSet<String> {
     let sources = source::all();
     let calls = sources.iter().flat_map(|s| s.text.split("crash::point(\"").skip(1));
@@ -188,7 +188,7 @@ async fn crash_in_flush(point: &str) {
     node.stop().await;
 }
 
-/// The table itself holds each sample once, not only what PromQL makes of it.
+/// Checks with an external reader that the table itself holds each sample once.
 fn outside_count(dir: &Path, expected: usize) {
     let Some(python) = support::python::find() else { return };
     let table = dir.join("data/bucket/tables/anonymous");

@@ -1,5 +1,4 @@
-//! Queries that are made to break a node: each is answered with an error or a result, within its memory, and the node
-//! stays up.
+//! Pathological queries: each returns a result or an error within its memory budget, and the node stays up.
 //!
 //! `METROLITH_HOSTILE_SERIES` sets how many series the node holds (a million takes a release build: `METROLITH_BIN`).
 
@@ -14,18 +13,18 @@ use support::node::{Node, Setup};
 use support::writer::{Row, encode, send};
 use support::{memory, now_ms, until};
 
-/// Series of a short run.
+/// The default number of series.
 const SERIES: usize = 20_000;
-/// Series of a request that fills the node.
+/// The number of series per write request when loading the node.
 const BATCH: usize = 5_000;
-/// What a query may take for each series of the node: all of them fit into an answer of one sample each.
+/// The query budget per stored series; enough for a result with one sample of each.
 const BYTES_PER_SERIES: u64 = 3_000;
-/// What the process may take beyond that for a query: text and tree of the request, the answer on its way, pages the
-/// allocator has not given back yet.
+/// The memory allowed beyond the budget: query text and syntax tree, the response in flight, and pages that the
+/// allocator has not yet released.
 const BEYOND: u64 = 96 << 20;
-/// The part of a budget that may go to the allocator's rounding: what is counted is what was asked of it.
+/// Allocator rounding may add the budget divided by this, because the budget counts requested sizes.
 const ROUNDING: u64 = 32;
-/// How long the client waits. Nothing below depends on it: an answer that takes longer is taken for none.
+/// The client timeout. It only detects a missing response; no assertion depends on timing.
 const PATIENCE: Duration = Duration::from_secs(240);
 
 struct Hostile {
@@ -36,15 +35,15 @@ struct Hostile {
     now: i64,
 }
 
-/// What has to come back.
+/// The expected response.
 enum Want {
-    /// A status, and a part of the answer.
+    /// This status, and a body containing this text.
     Says(u16, &'static str),
-    /// A result with so many rows.
+    /// A result with this many rows.
     Rows(usize),
-    /// A result, or an error about limits.
+    /// A result or a limit error.
     ResultOrLimit,
-    /// An error about limits, or, where the budget has room for reading to the end, this one.
+    /// A limit error or, if the budget suffices to parse the entire query, this error.
     LimitOr(&'static str),
 }
 use Want::{LimitOr, ResultOrLimit, Rows, Says};
@@ -89,7 +88,7 @@ impl Hostile {
         (answer.status().as_u16(), answer.text().await.unwrap())
     }
 
-    /// Asks, and looks at answer and memory.
+    /// Sends a request and checks the response and the node's peak memory.
     async fn ask(&self, name: &str, path: &str, form: &[(&str, &str)], want: Want) {
         let pid = self.node.program.pid();
         let before = memory::reset_peak(pid);
@@ -98,9 +97,9 @@ impl Hostile {
         let short: String = said.chars().take(200).collect();
         println!("{name}: {status}, {} KiB more, {} bytes: {short}", grown >> 10, said.len());
         let may = self.budget + self.budget / ROUNDING + BEYOND;
-        assert!(grown <= may, "{name}: took {grown} bytes, may take {may}");
+        assert!(grown <= may, "{name}: used {grown} bytes, the limit is {may}");
         let limits = ["max_bytes", "its budget of", "too many samples", "too large"];
-        // 800,000 operations on a column of each of 100,000 series take longer than a query may.
+        // 800,000 operations on each of 100,000 series exceed the query timeout.
         let timed_out = self.series > SERIES && status == 503 && said.contains("query timed out");
         let limit = timed_out || (matches!(status, 400 | 422) && limits.iter().any(|part| said.contains(part)));
         match want {
@@ -126,7 +125,7 @@ impl Hostile {
         self.ask(name, "query_range", &form, want).await;
     }
 
-    /// A small query and a write work, and nothing is left of what was asked before.
+    /// Checks that a small query and a write succeed, and that no earlier query is still running.
     async fn is_well(&self) {
         let api = &self.node.api;
         let found = api.instant("m1{n=\"1\"}", self.now).await.unwrap();
@@ -139,7 +138,7 @@ impl Hostile {
         self.idle().await;
     }
 
-    /// Waits until no query is under way: one that was given up ends on its own.
+    /// Waits until no query is active; abandoned queries stop by themselves.
     async fn idle(&self) {
         until("queries to end", Duration::from_secs(600), || async {
             let (_, listed) = self.node.api.get("/api/v1/status/active_queries").await.ok()?;
@@ -150,7 +149,7 @@ impl Hostile {
     }
 }
 
-/// `open`, `n` times, around `inner`.
+/// Wraps `inner` in `open` and `close`, `n` times.
 fn nested(open: &str, inner: &str, close: &str, n: usize) -> String {
     format!("{}{inner}{}", open.repeat(n), close.repeat(n))
 }
@@ -171,8 +170,8 @@ async fn deep_and_long_texts_are_answered() {
         ("subqueries", nested("sum_over_time(", "m1{n=\"1\"}", &format!("{range})"), 1_000), ResultOrLimit),
         ("a tree to the right", "2^".repeat(300_000) + "1", ResultOrLimit),
         ("100,000 numbers", terms(&|n| n.to_string(), 100_000), ResultOrLimit),
-        ("100,000 selectors of what is there", terms(&|n| format!("m1{{n=\"{}1\"}}", n % 99), 100_000), ResultOrLimit),
-        ("100,000 selectors of nothing", terms(&|n| format!("x{n}"), 100_000), ResultOrLimit),
+        ("100,000 matching selectors", terms(&|n| format!("m1{{n=\"{}1\"}}", n % 99), 100_000), ResultOrLimit),
+        ("100,000 empty selectors", terms(&|n| format!("x{n}"), 100_000), ResultOrLimit),
         ("20,000 vectors", terms(&|_| "vector(1)".to_owned(), 20_000), Rows(1)),
     ] {
         of.instant(name, &query, want).await;
@@ -180,7 +179,7 @@ async fn deep_and_long_texts_are_answered() {
     of.range("100,000 numbers on 11,000 steps", &terms(&|n| n.to_string(), 100_000), 11_000, ResultOrLimit).await;
     of.range("20,000 vectors on 11,000 steps", &terms(&|_| "vector(1)".to_owned(), 20_000), 11_000, ResultOrLimit)
         .await;
-    // What is too long is refused before all of it is read: the client may notice that first.
+    // An oversized body is rejected before it is fully read, so the client may see a connection error instead.
     let form = [("query", "1+".repeat(3 << 20))];
     let asked = of.client.post(format!("{}/api/v1/query", of.node.api.url)).form(&form).send().await;
     assert!(asked.map_or_else(|e| !e.is_timeout(), |answer| answer.status().as_u16() == 400));
@@ -215,7 +214,7 @@ async fn queries_over_everything_stay_within_their_memory() {
         ("or", format!("{all} or ignoring(n) {all}"), ResultOrLimit),
         ("label_replace", format!("label_replace({all}, \"m\", \"$1$1\", \"n\", \"(.*)\")"), ResultOrLimit),
         ("label_join", format!("label_join({all}, \"m\", \"-\", \"n\", \"instance\")"), ResultOrLimit),
-        ("quantiles of what is no histogram", format!("histogram_quantile(0.5, {all})"), ResultOrLimit),
+        ("quantiles of non-histograms", format!("histogram_quantile(0.5, {all})"), ResultOrLimit),
         ("info", format!("info({all}, {{__name__=~\"m.\"}})"), ResultOrLimit),
         ("rate", format!("rate({all}[5m])"), ResultOrLimit),
         ("a range of everything", format!("{all}[1h]"), ResultOrLimit),
@@ -311,17 +310,17 @@ async fn queries_that_nobody_waits_for_end() {
         "1+".repeat(100_000) + "1",
     ];
     for query in &heavy {
-        // By its own time limit.
+        // Cancel by timeout.
         let form = [("query", query.as_str()), ("time", &of.seconds()), ("timeout", "10ms")];
         let (status, said) = of.post("query", &form).await;
         assert!(status == 503 || status == 200, "{status}: {said}");
         of.idle().await;
-        // By a client that goes away.
+        // Cancel by disconnecting.
         let asked = of.post("query", &form[..2]);
         assert!(tokio::time::timeout(Duration::from_millis(200), asked).await.is_err() || status == 200, "{query}");
         of.idle().await;
     }
-    // By its id.
+    // Cancel by id.
     let slow = heavy[4].clone();
     let form = [("query", slow.as_str()), ("time", "0")];
     let (asked, ()) = tokio::join!(of.post("query", &form), async {

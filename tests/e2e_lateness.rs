@@ -1,4 +1,4 @@
-//! Late samples, series limits and clocks in a cluster: every node judges alike.
+//! Late samples, series limits and clocks in a cluster: all nodes accept and reject the same samples.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -14,7 +14,7 @@ use support::{now_ms, until};
 const DAY: i64 = 86_400_000;
 const SETTINGS: &[(&str, &str)] = &[("shards", "4"), ("limits-max-global-series-per-user", "1000")];
 
-/// Writes as a tenant; status and text.
+/// Writes as a tenant; returns the status and body.
 async fn write(api: &Api, tenant: &str, rows: &[Row<'_>]) -> (u16, String) {
     let headers =
         [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy"), ("X-Scope-OrgID", tenant)];
@@ -35,7 +35,7 @@ async fn value(api: &Api, tenant: &str, query: &str) -> String {
     answer["data"]["result"][0]["value"][1].as_str().unwrap_or("none").to_owned()
 }
 
-/// Waits until every node knows that all of them judge alike.
+/// Waits until every node reports the protocol level that enables cluster-wide lateness checks.
 async fn agree(cluster: &Cluster) {
     for api in cluster.apis() {
         until("all nodes to announce their level", Duration::from_secs(30), async || {
@@ -55,7 +55,7 @@ async fn every_node_judges_alike() {
     agree(&cluster).await;
     let (apis, now) = (cluster.apis(), now_ms() / 1000 * 1000 - 1000);
 
-    // A new tenant's history, the same again through another node, and read through the third.
+    // Write a new tenant's history through each node in turn, and read it back.
     let years: Vec<Row<'_>> =
         (0..5).map(|n| row("years", n, (0..600).rev().map(|day| (now - day * DAY, day as f64)).collect())).collect();
     for api in &apis {
@@ -63,7 +63,7 @@ async fn every_node_judges_alike() {
         assert_eq!(value(api, "new", "sum(count_over_time(years[3y]))").await, "3000");
     }
 
-    // The same age for a live tenant, wherever the series hash to.
+    // A live tenant rejects old samples, whichever shard they hash to.
     let old: Vec<Row<'_>> = (0..100).map(|n| row("old", n, vec![(now - 30 * DAY, 1.0)])).collect();
     for (n, api) in apis.iter().enumerate() {
         let tenant = format!("live-{n}");
@@ -75,7 +75,7 @@ async fn every_node_judges_alike() {
         assert_eq!(value(api, &tenant, "count(count_over_time(old[60d]))").await, "none");
     }
 
-    // Three nodes bring new series at once: the limit is exact, and known series go on.
+    // The series limit is exact when three nodes receive new series concurrently.
     let many = |from: usize| -> Vec<Row<'_>> { (from..from + 500).map(|n| row("many", n, vec![(now, 1.0)])).collect() };
     let (first, second, third) = (many(0), many(500), many(1000));
     let (a, b, c) = tokio::join!(
@@ -108,7 +108,7 @@ async fn every_node_judges_the_last_hour_alike_without_a_window() {
         // Two senders that are ten minutes apart.
         assert_eq!(write(one, &tenant, &rows("a", now)).await, (204, String::new()));
         assert_eq!(write(other, &tenant, &rows("b", now - 600_000)).await, (204, String::new()));
-        // What is older than the newest sample of its series.
+        // Samples older than the newest of their series are out of order.
         let (status, text) = write(other, &tenant, &rows("a", now - 300_000)).await;
         assert!(status == 400 && text.starts_with("20 samples rejected (20 sample_out_of_order)"), "{status}: {text}");
         let (status, text) = write(one, &tenant, &rows("a", now + 3_600_000)).await;

@@ -1,4 +1,4 @@
-//! A node whose log is damaged in its middle: it says so, and goes on with what is whole.
+//! A node reports corruption in the middle of its log, and continues with the intact entries after a repair.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -13,7 +13,7 @@ use support::writer::{Ledger, Outcome};
 
 const METRIC: &str = "log_test";
 const SERIES: usize = 20;
-/// Requests that are written.
+/// The number of write requests.
 const ROUNDS: i64 = 300;
 
 fn log(data_dir: &Path, what: &str) -> Output {
@@ -28,7 +28,7 @@ fn segments(data_dir: &Path) -> Vec<PathBuf> {
     segments
 }
 
-/// Series and times that a query finds.
+/// Returns the number of samples stored between `from` and `to`.
 async fn found(api: &support::http::Api, from: i64, to: i64) -> usize {
     let result = api.instant(&format!("sum(count_over_time({METRIC}[{}ms]))", to - from + 1), to).await.unwrap();
     result[0]["value"][1].as_str().map_or(0, |count| count.parse().unwrap())
@@ -44,7 +44,7 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     for round in 0..ROUNDS {
         assert!(ledger.write(&node.api, METRIC, 0..SERIES, base + round * 1000).await);
         if round == ROUNDS / 10 {
-            // Its windows are closed and in the bucket: entries that follow must not be taken for them.
+            // Flush the windows so far: the repair must not treat later entries as flushed.
             node.api.flush().await;
         }
     }
@@ -74,7 +74,7 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     let all = ROUNDS as usize * SERIES;
     let left = found(&node.api, base, base + ROUNDS * 1000).await;
     assert!(left < all && left > all / 10 * 9, "{left} samples of {all} are left");
-    // What is written now is stored beside it, also across a flush and a restart.
+    // New writes are stored alongside the salvaged samples, and survive a flush and a restart.
     let mut more = Ledger::default();
     let t = base + ROUNDS * 1000 + 1000;
     assert!(more.write(&node.api, METRIC, 0..SERIES, t).await);
@@ -84,7 +84,7 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     more.check(&node.api, METRIC, t, t).await.unwrap();
     assert!(found(&node.api, base, base + ROUNDS * 1000).await >= left);
     let found = node.api.instant(&format!("{METRIC}[{}ms]", ROUNDS * 1000), base + ROUNDS * 1000).await.unwrap();
-    // Some are lost; none has another's value.
+    // Some samples are lost, but none has a wrong value.
     (0..ROUNDS).for_each(|round| (0..SERIES).for_each(|s| ledger.note(s, base + round * 1000, Outcome::Unknown)));
     ledger.compare(&found).unwrap();
     node.stop().await;

@@ -1,4 +1,4 @@
-//! Nodes that start again where something has changed meanwhile: their addresses, the cluster, what is left of it.
+//! Nodes that restart after their addresses or the cluster's membership have changed.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -16,7 +16,7 @@ use support::{now_ms, until};
 const METRIC: &str = "moved";
 const SHARDS: &[(&str, &str)] = &[("shards", "4"), ("flush-check-interval", "500ms")];
 
-/// Waits until the cluster has taken a node out.
+/// Retries the removal of a node until it succeeds.
 async fn removed(api: &Api, what: &str) {
     let remove = format!("/api/v1/admin/cluster/remove?{what}");
     until("the node to be removed", Duration::from_secs(120), || async {
@@ -48,7 +48,7 @@ async fn a_node_that_is_of_no_use_to_the_cluster_ends_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     cluster.kill9(2);
-    // Who wants a name that is taken goes on under the old one.
+    // A node configured with a name already in use keeps its old name.
     cluster.set(2, "node-name", "n1");
     cluster.start_again(2).await;
     let log = || std::fs::read_to_string(cluster.setup(2).dir.join("metrolith.log")).unwrap();
@@ -60,11 +60,11 @@ async fn a_node_that_is_of_no_use_to_the_cluster_ends_and_says_why() {
     cluster.set(2, "node-name", "n2");
     let api = &cluster.apis()[0];
     let (status, said) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
-    assert!(status == 400 && said.contains("start"), "the last majority cannot be spared: {status} {said}");
+    assert!(status == 400 && said.contains("start"), "removal must preserve the quorum: {status} {said}");
     cluster.start_again(2).await;
     cluster.at_rest().await;
 
-    // It hears of its removal and hands over what it leads.
+    // A running node that is removed transfers its leaderships.
     let (status, said) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
     let left = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
     assert!(status == 400 && said.contains(left) && said.contains("fewer_copies=true"), "{status} {said}");
@@ -93,7 +93,7 @@ async fn a_cluster_goes_on_without_what_only_a_lost_node_had() {
     let dir = tempfile::tempdir().unwrap();
     // Two nodes have one copy of everything.
     let mut cluster = Cluster::start(dir.path(), 2, SHARDS).await;
-    until("the second node to have something", Duration::from_secs(60), || async {
+    until("the second node to have a replica", Duration::from_secs(60), || async {
         let status = cluster.status().await?;
         (status["nodes"][1]["replicas"].as_u64()? > 0).then_some(())
     })
@@ -119,7 +119,7 @@ async fn a_node_with_a_new_disk_is_ready_when_no_shard_counts_on_the_old_one() {
     let mut cluster = Cluster::start(dir.path(), 4, SHARDS).await;
     let (mut ledger, t) = (Ledger::default(), now_ms() - 60_000);
     assert!(ledger.write(&cluster.apis()[0], METRIC, 0..50, t).await);
-    // What was not flushed is lost if the second disk goes before the first one is made up for.
+    // Unflushed samples would be lost if a second disk failed before the first one's replicas were rebuilt.
     for n in [1, 2, 3] {
         cluster.kill9(n);
         std::fs::remove_dir_all(cluster.setup(n).dir.join("data")).unwrap();
@@ -130,12 +130,12 @@ async fn a_node_with_a_new_disk_is_ready_when_no_shard_counts_on_the_old_one() {
             let is_lost = |node: &&Value| node["name"].as_str().unwrap().contains("-lost-");
             let lost: Vec<&Value> = nodes().filter(is_lost).map(|node| &node["id"]).collect();
             assert_eq!(lost.len(), n, "{status}");
-            // Others may not have heard yet.
+            // Check only the groups that this node leads; its view of the others may lag.
             let asked = &nodes().find(|node| node["name"] == format!("n{at}")).unwrap()["id"];
             for group in status["data"]["groups"].as_array().unwrap().iter().filter(|group| group["leader"] == *asked) {
                 let members = group["members"].as_array().into_iter().flatten();
                 let on_lost = members.filter(|member| lost.contains(&&member["node"])).count();
-                assert_eq!(on_lost, 0, "ready, and a group counts on a lost disk: {group}");
+                assert_eq!(on_lost, 0, "ready, but a group has a member on a lost disk: {group}");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A node from outside: its pages, its own metrics, and the program beside it.
+//! Black-box tests of one node: its HTTP pages, its own metrics and the CLI.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -22,7 +22,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// A node that has been through writes, a flush and queries of both.
+/// Starts a node and runs writes, a flush, and a query over both heads and blocks.
 async fn busy_node(setup: &Setup) -> (Node, i64) {
     let node = setup.start().await;
     let base = now_ms() - 600_000;
@@ -31,7 +31,7 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
         assert!(ledger.write(&node.api, "busy", 0..5, base + i * 15_000).await);
     }
     node.api.flush().await;
-    // An hour ahead of the clock: refused, and counted.
+    // A sample one hour in the future is rejected and counted.
     let future = encode(&[(vec![("__name__", "busy".to_owned())], vec![(now_ms() + 3_600_000, 1.0)])]);
     assert_eq!(send(&node.api, future).await.unwrap().0, 400);
     for i in 10..20 {
@@ -41,7 +41,7 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
     (node, base)
 }
 
-/// Metrics of nodes with TLS, of tables that another tool wrote, and of senders in pairs.
+/// Metrics that exist only with TLS, with a table modified by another tool, or with HA pairs.
 const ONLY_SOMETIMES: [&str; 3] = [
     "metrolith_grpc_certificate_expiry_timestamp_seconds",
     "metrolith_catalog_blocked_versions",
@@ -138,7 +138,7 @@ async fn a_newcomer_finds_the_nodes_own_metrics() {
     let setup = Setup::watching_itself(dir.path());
     let node = setup.start().await;
     until("the node's own metrics", Duration::from_secs(60), || async {
-        // Under the node's name: others may listen on the same address elsewhere.
+        // `instance` is the node name, because nodes on different hosts may have the same listen address.
         let query = r#"metrolith_build_info * on (job, instance) up{job="metrolith", instance!~".*:.*"}"#;
         let found = node.api.instant(query, now_ms()).await.ok()?;
         (found.as_array()?.len() == 1).then_some(())
@@ -170,7 +170,7 @@ async fn a_second_cluster_gets_a_bucket_only_when_somebody_gives_it_away() {
         let said = text(&refused.stderr);
         assert!(said.contains("is that of cluster") && said.contains("remove _metrolith/cluster"), "{said}");
     }
-    // It was meant to join, and still can.
+    // The rejected node can still join the first cluster.
     let joined = second.flag("join", &first.grpc()).start().await;
     drop((joined, node));
 
@@ -207,7 +207,7 @@ async fn more_connections_than_files_end_nothing() {
     let setup = Setup::new(dir.path()).with_files(1100);
     let mut node = setup.start().await;
     let address = node.api.url.strip_prefix("http://").unwrap().to_owned();
-    // One of them stays open for writes, as a sender's does.
+    // One connection stays open for writes, like a remote write client's.
     let row = |t: i64| vec![(vec![("__name__", "up".to_owned())], vec![(t, 1.0)])];
     let t = now_ms() - 60_000;
     assert_eq!(send(&node.api, encode(&row(t))).await.unwrap().0, 204);
@@ -215,7 +215,7 @@ async fn more_connections_than_files_end_nothing() {
     for _ in 0..700 {
         open.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
-    // The last ones are refused; a connection that was accepted is silent.
+    // The last connections get a 503; an accepted one would receive nothing.
     let mut said = String::new();
     let last = open.last_mut().unwrap();
     tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut said)).await.unwrap().unwrap();

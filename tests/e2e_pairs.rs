@@ -1,4 +1,4 @@
-//! Two senders of the same series, told apart by a label: one counts.
+//! HA pairs: of two senders distinguished by a replica label, only the elected one's samples are stored.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -11,7 +11,7 @@ use support::node::Setup;
 use support::writer::{Row, encode};
 use support::{now_ms, until};
 
-/// Writes a sample of two clusters as a replica.
+/// Writes one sample for each of two HA clusters as `replica`.
 async fn write(api: &Api, replica: &str, t: i64, value: f64) -> u16 {
     let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
     let row = |cluster: &str| -> Row<'_> {
@@ -26,7 +26,7 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("limits-accept-ha-samples", "true");
     let (node, now) = (setup.start().await, now_ms());
-    until("a group that elects", Duration::from_secs(30), async || {
+    until("the HA tracker to be ready", Duration::from_secs(30), async || {
         (write(&node.api, "a", now - 4000, 0.0).await == 204).then_some(())
     })
     .await;
@@ -36,7 +36,7 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
     }
     assert_eq!(answers, [204; 3]);
     node.stop().await;
-    // Whoever was elected still is.
+    // The election survives a restart.
     let node = setup.start().await;
     assert_eq!(write(&node.api, "b", now - 1000, 4.0).await, 204);
     let found = node.api.instant("up[1m]", now).await.unwrap().to_string();

@@ -1,8 +1,8 @@
-//! The same samples, asked of Prometheus and of Metrolith: the same answers.
+//! Prometheus and Metrolith return the same results for the same samples.
 //!
-//! Once Debian's Prometheus scrapes itself and the node exporter each second and sends all of it by remote write; then it
-//! is stopped and started again without anything to scrape, so that both hold the same samples for good. Once both are
-//! sent made-up samples. Both are asked the questions of `prometheus_2_42/*.txt` at the same moments.
+//! In one scenario Debian's Prometheus scrapes itself and the node exporter every second and remote-writes everything;
+//! it is then restarted without targets, so that both servers keep identical samples. In the other, both receive
+//! synthetic samples. Both servers evaluate the queries in `prometheus_2_42/*.txt` at the same times.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test code, helpers included")]
 
@@ -20,12 +20,12 @@ use support::node::Setup;
 use support::prometheus::RemoteWrite;
 use support::{missing, now_ms, prometheus, until, writer};
 
-/// When both are asked, milliseconds.
+/// The evaluation times, in milliseconds.
 struct Moment {
     start: i64,
     end: i64,
     step: i64,
-    /// Of the questions at an instant.
+    /// The time of instant queries.
     at: i64,
 }
 
@@ -76,7 +76,7 @@ async fn answers_every_question_of_the_dialect_of_2_42_as_it_does_or_differs_as_
     let body = writer::encode(&data::series());
     for api in [&node.api, &reference.api] {
         let (status, text) = writer::send(api, body.clone()).await.unwrap();
-        assert!((200..300).contains(&status), "{} answered {status}: {text}", api.url);
+        assert!((200..300).contains(&status), "{} returned {status}: {text}", api.url);
     }
     let moment = Moment { start: data::START, end: data::END, step: data::STEP, at: data::NOW };
     ask_both(&node.api, &reference.api, &questions::read("synthetic.txt"), &moment).await;
@@ -99,19 +99,16 @@ async fn ask_both(ours: &Api, theirs: &Api, questions: &[Question], moment: &Mom
             wrong.push(format!("{query}\n    from {start} to {end}: {what}"));
         }
     }
-    assert!(wrong.is_empty(), "{} answers are not as declared:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} results are not as declared:\n{}", wrong.len(), wrong.join("\n"));
     let differ = questions.iter().filter(|q| matches!(q.mark, Mark::Differs(..))).count();
-    println!(
-        "{} queries, each at an instant and over a range, answered as declared, {differ} differently",
-        questions.len()
-    );
+    println!("{} queries, each at an instant and over a range, behave as declared; {differ} differ", questions.len());
 }
 
-/// The newest moment up to which Metrolith has every scrape. Prometheus writes `up` after all else of a scrape and sends
-/// in order, so what is older than the newest `up` of both targets has arrived.
+/// Returns evaluation times up to which Metrolith has every scrape. Prometheus writes `up` last in each scrape and
+/// sends in order, so everything older than the newest `up` of both targets has arrived.
 ///
-/// Sample times keep their milliseconds, and Debian's Prometheus includes the left end of a range where today's does
-/// not: the moment is one at which no whole number of seconds leads back to a scrape.
+/// Debian's Prometheus includes the left edge of a range and current versions do not. So the times are never a whole
+/// number of seconds away from a scrape.
 async fn settle(api: &Api) -> Moment {
     let found = api.instant("timestamp(up)", now_ms()).await.unwrap();
     let newest: Vec<i64> = found
@@ -126,7 +123,7 @@ async fn settle(api: &Api) -> Moment {
     Moment { start: end - 6000, end, step: 1000, at: end }
 }
 
-/// What 2.42 has.
+/// The functions, aggregations and operators of Prometheus 2.42.
 const FUNCTIONS: &str = "abs absent absent_over_time acos acosh asin asinh atan atanh avg_over_time ceil changes clamp \
     clamp_max clamp_min cos cosh count_over_time day_of_month day_of_week day_of_year days_in_month deg delta deriv exp \
     floor histogram_count histogram_fraction histogram_quantile histogram_sum holt_winters hour idelta increase irate \
@@ -140,7 +137,7 @@ const OPERATORS: &str =
 #[test]
 fn the_questions_cover_the_language() {
     let questions = questions::read("synthetic.txt");
-    assert!(questions.len() >= 300, "{} questions", questions.len());
+    assert!(questions.len() >= 300, "{} queries", questions.len());
     let text = questions.iter().map(|q| format!(" {} ", q.query)).collect::<String>();
     let called = |name: &&str| !text.contains(&format!("{name}("));
     assert_eq!(FUNCTIONS.split_whitespace().filter(called).collect::<Vec<_>>(), [""; 0], "functions");
@@ -160,5 +157,5 @@ fn every_difference_is_explained_and_every_explanation_has_a_question() {
             _ => None,
         })
         .collect();
-    assert_eq!(names, questions::explained(), "names in the questions, headings of docs/prometheus.md");
+    assert_eq!(names, questions::explained(), "names in the query files, headings of docs/prometheus.md");
 }

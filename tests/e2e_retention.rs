@@ -42,7 +42,7 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     std::fs::write(&file, "query:\n  timeout: 60s\n").unwrap();
     let node = Setup::new(dir.path()).flag("config", &file.display().to_string()).flag("shards", "2").start().await;
     let (api, now) = (&node.api, now_ms() / 1000 * 1000);
-    // The clock is noted while there is nothing that it could cost.
+    // Let the compactor record the clock while there is no data to expire.
     assert_eq!(api.compact().await, 0);
     let days: Vec<i64> = (0..200).rev().map(|day| now - day * DAY).collect();
     for tenant in ["month", "year"] {
@@ -59,13 +59,13 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     assert!(config.contains("overrides:\n  year:\n    retention: 1y\n"), "{config}");
     api.compact().await;
     let left = count(api, "month").await;
-    // Today's sample and those of 29 days, and what shares a block of four weeks with the oldest of them.
+    // Thirty daily samples remain, plus those that share a four-week block with the oldest of them.
     assert!((30..=57).contains(&left), "{left}");
     assert_eq!(count(api, "year").await, 200);
     let (status, said) = write(api, "month", &[now - 31 * DAY]).await;
     assert!(status == 400 && said.contains("is older than 30d (limits.retention)"), "{status} {said}");
 
-    // From now on blocks are so short that they go when their samples are over.
+    // New blocks are now short enough to be deleted as their samples expire.
     assert_eq!(write(api, "new", &days[days.len() - 29..]).await.0, 204);
     assert!(node.program.log().contains("tenant=new samples=27 blocks=27"), "{}", node.program.log());
 

@@ -1,6 +1,6 @@
-//! Rules on real nodes that die: each slot is evaluated once, and alerts do not flap.
+//! Rules on real nodes that crash: each slot is evaluated once, and alerts do not flap.
 //!
-//! `METROLITH_RULES_SECONDS=600` has nodes die for that long, in place of a short while.
+//! `METROLITH_RULES_SECONDS=600` extends the phase in which nodes are killed.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -26,14 +26,14 @@ use support::program::Program;
 use support::writer::{encode, send, send_as};
 use support::{missing, now_ms, tool, until};
 
-/// Groups of rules, and from one slot of theirs to the next.
+/// The number of rule groups, and their evaluation interval.
 const GROUPS: usize = 12;
 const INTERVAL_MS: i64 = 2_000;
-/// How long nodes die, unless asked otherwise, and how often one does.
+/// The default length of the kill phase, and the interval between kills.
 const SECONDS: u64 = 24;
 const PAUSE: Duration = Duration::from_secs(8);
 
-/// The groups of a file. What is recorded is the time of the sample that was read: no two evaluations give the same.
+/// Returns the rule file. The rules record the evaluation time, so no two slots give the same value.
 fn rules() -> String {
     let group = |n: usize| {
         format!(
@@ -44,7 +44,7 @@ fn rules() -> String {
     format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>())
 }
 
-/// An Alertmanager that remembers what it is told.
+/// A mock Alertmanager that records the alerts it receives.
 #[derive(Clone, Default)]
 struct Receiver(Arc<Mutex<Vec<Value>>>);
 
@@ -60,7 +60,7 @@ impl Receiver {
         (this, address.to_string())
     }
 
-    /// By alert when it began and whether it ended, each once.
+    /// Returns the distinct pairs of start time and resolved flag, by alert name.
     fn told(&self) -> BTreeMap<String, Vec<(String, bool)>> {
         let mut told: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
         for alert in self.0.lock().iter() {
@@ -76,7 +76,7 @@ impl Receiver {
     }
 }
 
-/// Sends a sample a second to whichever node takes it.
+/// Sends one sample per second to the first node that accepts it.
 fn beat(apis: Vec<Api>, end: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
         while !end.load(Ordering::SeqCst) {
@@ -91,7 +91,7 @@ fn beat(apis: Vec<Api>, end: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
     })
 }
 
-/// What is wrong with the samples of a recorded series: each slot has one, of its own time.
+/// Returns the errors in a recorded series: each slot must have one sample, whose value is `factor` times its time.
 fn judge(name: &str, factor: f64, points: &[(i64, f64)]) -> Vec<String> {
     let mut wrong = Vec::new();
     for pair in points.windows(2) {
@@ -180,12 +180,12 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
     let told = receiver.told();
     assert_eq!(told.len(), GROUPS, "{told:?}");
     for (alert, told) in told {
-        assert!(told.len() == 1 && !told[0].1, "{alert} fired once and goes on: {told:?}");
+        assert!(told.len() == 1 && !told[0].1, "{alert} must fire once and keep firing: {told:?}");
     }
     cluster.stop_all().await;
 }
 
-/// Runs `metrolith rules`; what it says and its exit code.
+/// Runs `metrolith rules`; returns its output and exit code.
 fn rules_command(api: &str, command: &str, file: &Path) -> (String, Option<i32>) {
     let mut run = Command::new(env!("CARGO_BIN_EXE_metrolith"));
     run.args(["rules", command, "--url", api]);
@@ -224,13 +224,13 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     let file = dir.path().join("team.yml");
     let alert = "{alert: Up, expr: 'vector(1) > 0', for: 2s, labels: {severity: page}, annotations: {summary: 'is {{ $value }}'}}";
     std::fs::write(&file, format!("groups: [{{name: own, interval: 1s, rules: [{alert}]}}]\n")).unwrap();
-    until("rules to be taken", Duration::from_secs(30), || async {
+    until("rules to be accepted", Duration::from_secs(30), || async {
         (rules_command(&url, "sync", &file) == ("+ team/own".to_owned(), Some(0))).then_some(())
     })
     .await;
     assert_eq!(rules_command(&url, "ls", &file), ("team/own: 1 rules".to_owned(), Some(0)));
     assert_eq!(rules_command(&url, "diff", &file), (String::new(), Some(0)));
-    // The others are set, but none is taken away while one is refused.
+    // If one group is rejected, the valid ones are still applied but none is deleted.
     let (text, new) =
         (std::fs::read_to_string(&file).unwrap(), "rules: [{record: a, expr: 'sort_by_label(up, \"a\")'}]");
     std::fs::write(&file, format!("groups: [{{name: bad, {new}}}, {{name: new, rules: [{{record: a, expr: up}}]}}]\n"))
@@ -300,7 +300,7 @@ async fn alerts_that_a_group_took_over_stay_when_it_is_set_again() {
     };
     let set = async |namespace: &str, body: Vec<u8>| {
         let path = format!("/prometheus/config/v1/rules/{namespace}");
-        until("the group to be taken", Duration::from_secs(30), async || {
+        until("the group to be accepted", Duration::from_secs(30), async || {
             (node.api.post(&path, &[], body.clone()).await.ok()?.0 == 202).then_some(())
         })
         .await;
@@ -312,7 +312,7 @@ async fn alerts_that_a_group_took_over_stay_when_it_is_set_again() {
     };
     set("old", group("1s", "a")).await;
     let before = until("an alert", Duration::from_secs(30), since).await;
-    // It is not evaluated while this test runs.
+    // With this interval the group is not evaluated during the test.
     for note in ["a", "a", "b"] {
         set("new", group("23h", note)).await;
     }
@@ -331,7 +331,7 @@ async fn the_past_of_rules_is_recorded_once() {
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).start().await;
     let now = now_ms() / MINUTE * MINUTE;
-    // Three days, without the second one for one of two series.
+    // Three days of samples; one of the two series has a gap on the second day.
     let (begin, gap) = (now - 3 * 1440 * MINUTE, now - 2 * 1440 * MINUTE..now - 1440 * MINUTE);
     let times: Vec<i64> = (begin..now).step_by(MINUTE as usize).collect();
     let samples = |keep: &dyn Fn(i64) -> bool| times.iter().filter(|t| keep(**t)).map(|t| (*t, *t as f64)).collect();
@@ -344,7 +344,7 @@ async fn the_past_of_rules_is_recorded_once() {
     let rules = "{record: 'zones', expr: 'count(seen)'}, {record: 'zones:last', expr: 'zones'}, {record: 'by:zone', expr: 'seen'}";
     std::fs::write(&file, format!("groups: [{{name: g, interval: 1m, rules: [{rules}]}}]\n")).unwrap();
     let url = node.api.url.clone();
-    until("rules to be taken", Duration::from_secs(30), || async {
+    until("rules to be accepted", Duration::from_secs(30), || async {
         (rules_command(&url, "sync", &file).1 == Some(0)).then_some(())
     })
     .await;
@@ -364,7 +364,7 @@ async fn the_past_of_rules_is_recorded_once() {
             let (api, query) = (node.api.clone(), query.to_owned());
             async move { api.instant(&query, t).await.unwrap()[0]["value"][1].as_str().unwrap_or("none").to_owned() }
         };
-        // One more or less: the group has a grid of its own.
+        // Counts are approximate, because the group's slots have their own offset.
         for (name, wanted) in
             [("zones", 4319), ("zones:last", 4319), ("by:zone{zone='a'}", 4319), ("by:zone{zone='b'}", 2880)]
         {
@@ -373,7 +373,7 @@ async fn the_past_of_rules_is_recorded_once() {
         }
         let middle = gap.start + 600 * MINUTE;
         assert_eq!(count("zones", middle).await, "1");
-        assert_eq!(count("count(by:zone)", middle).await, "1", "the other one ended");
+        assert_eq!(count("count(by:zone)", middle).await, "1", "the other series is stale");
         assert_eq!(count("zones:last", gap.start - 60 * MINUTE).await, "2");
     }
     node.stop().await;
@@ -389,7 +389,7 @@ async fn a_rule_fails_while_its_results_are_refused() {
     assert_eq!(send(&node.api, encode(&[row])).await.unwrap().0, 204);
     let file = dir.path().join("team.yml");
     std::fs::write(&file, "groups: [{name: g, interval: 1s, rules: [{record: more, expr: seen}]}]\n").unwrap();
-    until("rules to be taken", Duration::from_secs(30), || async {
+    until("rules to be accepted", Duration::from_secs(30), || async {
         (rules_command(&node.api.url, "sync", &file).1 == Some(0)).then_some(())
     })
     .await;

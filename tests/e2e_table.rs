@@ -1,5 +1,5 @@
-//! History is an open table: DuckDB, deltalake and Polars read what PromQL reads, from a directory and from S3. None of them
-//! writes it.
+//! Tables are open: DuckDB, deltalake and Polars read the same samples as PromQL, from a directory and from S3, but
+//! cannot write.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -20,7 +20,7 @@ const METRIC: &str = "room_temperature_celsius";
 const HOUR: i64 = 3_600_000;
 const WAIT: Duration = Duration::from_secs(60);
 
-/// Two rooms, three full hours, every 15 s with a jitter; values with one decimal, and a third room that counts.
+/// Writes three hours of samples, every 15 s with jitter, for three rooms: decimals, full doubles and integers.
 async fn write_history(api: &Api, first_hour: i64) {
     let hours = 3;
     for chunk in 0..hours * 4 {
@@ -40,11 +40,11 @@ async fn write_history(api: &Api, first_hour: i64) {
     }
 }
 
-/// avg(value) per hour as PromQL has it: all samples of all series of the hour that ends at the step.
+/// Returns the hourly average by PromQL, over all samples of all series in the hour that ends at each step.
 async fn by_promql(api: &Api, first_hour: i64) -> BTreeMap<String, f64> {
     let query = format!("sum(sum_over_time({METRIC}[1h])) / sum(count_over_time({METRIC}[1h]))");
     let found = api.range(&query, first_hour + HOUR, first_hour + 3 * HOUR, HOUR).await.unwrap();
-    let values = found[0]["values"].as_array().unwrap_or_else(|| panic!("no answer: {found}"));
+    let values = found[0]["values"].as_array().unwrap_or_else(|| panic!("no result: {found}"));
     let number = |value: &Value| value.as_str().unwrap().parse::<f64>().unwrap();
     values.iter().map(|p| (p[0].to_string(), number(&p[1]))).collect()
 }
@@ -55,7 +55,7 @@ fn assert_equal(who: &str, found: &Value, expected: &BTreeMap<String, f64>) {
     for (hour, avg) in expected {
         // The order of additions differs between readers, nothing else may.
         let difference = (found[hour] - avg).abs() / avg.abs();
-        assert!(difference < 1e-12, "{who} says {} for {hour}, PromQL {avg}", found[hour]);
+        assert!(difference < 1e-12, "{who} returns {} for {hour}, PromQL {avg}", found[hour]);
     }
 }
 
@@ -76,9 +76,9 @@ async fn readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
     let seen = python::run(&python, "sql/hourly.py", &[table, METRIC], env);
     assert_equal("DuckDB, compacted,", &seen["duckdb"], &before);
     assert_equal("deltalake, compacted,", &seen["deltalake"], &before);
-    assert_eq!(by_promql(&node.api, first_hour).await, before, "PromQL over what was compacted");
+    assert_eq!(by_promql(&node.api, first_hour).await, before, "PromQL over compacted blocks");
     assert_eq!(node.api.compact().await, 0, "nothing is left to compact");
-    // And from the bucket alone, by a process that never saw the samples come.
+    // A restarted process reads the same result from the bucket alone.
     node.stop().await;
     let node = setup.start().await;
     assert_eq!(by_promql(&node.api, first_hour).await, before, "PromQL after a restart");
@@ -115,9 +115,9 @@ fn samples(python: &PathBuf, table: &Path) -> u64 {
     found["duckdb"]
 }
 
-/// Whatever another tool tries to write, it is told that it cannot.
+/// Asserts that every write operation of another tool is rejected.
 fn assert_others_cannot_write(python: &PathBuf, table: &Path) {
-    // Something to remove for `vacuum`.
+    // Give `vacuum` a file to remove.
     std::fs::write(table.join("stray.parquet"), b"x").unwrap();
     let tried = python::run(python, "sql/writers.py", &[table.to_str().unwrap()], &[]);
     let tried: BTreeMap<String, Option<String>> = serde_json::from_value(tried).unwrap();
@@ -149,10 +149,10 @@ async fn other_tools_read_a_table_and_are_refused_to_write_it() {
     node.stop().await;
 }
 
-/// Samples in each table of `tests/golden/bucket_1`, and where they are.
+/// The tenant, directory and sample count of each table in `tests/golden/bucket_1`.
 const FIRST_RELEASE: [(&str, &str, u64); 2] = [("anonymous", "anonymous", 720), ("team*", "team%2A", 720)];
 
-/// The bucket that a node of the first release has left, as the bucket of a node that will be started in `dir`.
+/// Copies the bucket written by the first release into the data directory below `dir`.
 fn bucket_of_the_first_release(dir: &Path) -> PathBuf {
     let (from, to) = (root().join("tests/golden/bucket_1"), dir.join("data/bucket"));
     std::fs::create_dir_all(dir.join("data")).unwrap();
@@ -161,7 +161,7 @@ fn bucket_of_the_first_release(dir: &Path) -> PathBuf {
     to
 }
 
-/// Samples that PromQL finds in a table of the first release: all are of the last hours of January 2026.
+/// Counts a first-release table's samples by PromQL. All are from the last hours of January 2026.
 async fn count_by_promql(api: &Api, tenant: &str) -> u64 {
     let headers = [("X-Scope-OrgID", tenant), ("Content-Type", "application/x-www-form-urlencoded")];
     let query = "query=sum(count_over_time({__name__=~\".%2B\"}[1d]))&time=2026-02-01T00:00:00Z";
@@ -251,7 +251,7 @@ async fn of_many_conditional_creations_the_test_server_lets_one_win() {
     assert_eq!(store.get(&path).await.unwrap().bytes().await.unwrap().len(), 1);
 }
 
-/// The answer of a look-up over the time around `at`.
+/// Runs a look-up over the time around `at`; returns the status and body.
 async fn looked_up(api: &Api, path: &str, at: i64) -> (u16, String) {
     api.get(&format!("{path}start={}&end={}", (at - 1000) / 1000, at / 1000 + 1)).await.unwrap()
 }
@@ -272,7 +272,7 @@ async fn recent_samples_are_read_after_a_restart_while_the_bucket_is_away() {
     node.api.flush().await;
     assert_eq!(send(&node.api, sample("fresh", recent)).await.unwrap().0, 204);
     node.api.instant("fresh", recent).await.unwrap();
-    until("the node to keep what it knows of the table", Duration::from_secs(60), || async {
+    until("the node to persist the table's horizon", Duration::from_secs(60), || async {
         let kept = std::fs::read_to_string(dir.path().join("data/horizons")).ok()?;
         kept.ends_with(" anonymous\n").then_some(())
     })
@@ -289,7 +289,7 @@ async fn recent_samples_are_read_after_a_restart_while_the_bucket_is_away() {
         assert_eq!(looked_up(&node.api, "/api/v1/labels?", recent).await.0, 200);
         let (status, series) = looked_up(&node.api, "/api/v1/series?match[]={__name__!=''}&", recent).await;
         assert!(status == 200 && series.contains("fresh") && !series.contains("flushed"), "{status} {series}");
-        // What is in the bucket alone is not left out.
+        // A query that needs the bucket fails rather than returning a partial result.
         let refused = node.api.data_at("last_over_time({__name__=~'.+'}[1h])", recent).await.unwrap().unwrap_err();
         assert_eq!(refused.status, 503);
         assert!(refused.text.contains(&format!("bucket {bucket} cannot be read now: ")), "{}", refused.text);

@@ -1,4 +1,4 @@
-//! TLS between nodes: who is let in and who is not, certificates that change, and a cluster of real nodes over it.
+//! Mutual TLS between nodes: authentication, certificate rotation, and a cluster of real nodes.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -28,12 +28,11 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName}
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::Server;
 
-/// What the certificates of all nodes carry.
+/// The server name in all node certificates.
 const NODES: &str = "metrolith.internal";
-/// Debug builds on a busy machine.
+/// Allows for debug builds on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Signs certificates.
 struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
@@ -48,7 +47,7 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Writes a certificate for `name`, good until the end of `year`, its key and this authority to files of one directory.
+    /// Writes a certificate for `name`, valid until the end of `year`, its key and the CA certificate into `dir`.
     fn give(&self, dir: &Path, name: &str, year: i32) -> GrpcTls {
         let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new([name.to_owned()]).unwrap());
         params.not_before = date_time_ymd(2020, 1, 1);
@@ -69,7 +68,7 @@ impl Authority {
     }
 }
 
-/// The first day of a year.
+/// Returns a clock fixed at 1 January of `year`.
 fn in_year(year: i32) -> Arc<dyn Clock> {
     Arc::new(ManualClock::at(date_time_ymd(year, 1, 1).unix_timestamp() * 1000))
 }
@@ -78,7 +77,7 @@ async fn open(settings: &GrpcTls, year: i32) -> Tls {
     Tls::open(settings, in_year(year), &mut Registry::default()).await.unwrap().unwrap()
 }
 
-/// A node that answers over TLS, or in plain text; where.
+/// Starts a gRPC server, with or without TLS, and returns its address.
 async fn listen(tls: Option<&Tls>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -90,7 +89,7 @@ async fn listen(tls: Option<&Tls>) -> String {
     address
 }
 
-/// Speaks to a node over a new connection; what is wrong if it does not answer.
+/// Sends a request over a new connection; `Err` holds the failure message.
 async fn speak(tls: Option<&Tls>, address: &str) -> Result<(), String> {
     let mut client = Peers::over(tls.cloned()).at(address).unwrap();
     let answer = client.join(JoinRequest::default()).await.map_err(|status| status.message().to_owned())?;
@@ -117,7 +116,7 @@ async fn a_certificate_of_another_authority_is_refused_on_both_sides() {
     let theirs = open(&settings, 2025).await;
     let refused = speak(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
     assert_eq!(refused, "the certificate is of no authority in ca_file");
-    // One that trusts everybody is not trusted for it.
+    // Trusting both CAs does not make a node's own certificate trusted.
     let both = dir.path().join("both.pem");
     let authorities =
         ["ours/ca.pem", "theirs/ca.pem"].map(|name| std::fs::read_to_string(dir.path().join(name)).unwrap());
@@ -133,7 +132,7 @@ async fn an_expired_certificate_is_refused_on_both_sides() {
     let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
     let short = authority.give(&dir.path().join("short"), NODES, 2030);
     let long = open(&authority.give(&dir.path().join("long"), NODES, 2040), 2035).await;
-    // Its clock is behind: it does not know.
+    // This node's clock is behind, so it considers its certificate valid.
     let behind = open(&short, 2025).await;
     speak(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
     let refused = speak(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
@@ -151,7 +150,7 @@ async fn another_service_of_the_same_authority_is_refused_on_both_sides() {
     assert!(refused.contains("grpc_tls.cert_file") && refused.contains(NODES), "{refused}");
     settings.server_name = String::new();
     let other = open(&settings, 2025).await;
-    // Without the name it is the host dialled that counts, and whoever dials is taken.
+    // Without `server_name`, clients verify the dialled host and servers accept any client name.
     speak(Some(&other), &listen(Some(&other)).await).await.unwrap();
     let refused = speak(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
     assert!(refused.contains("not valid for name \"127.0.0.1\""), "{refused}");
@@ -177,8 +176,8 @@ async fn whoever_dials_needs_a_certificate_with_the_name_of_the_nodes() {
         let tcp = TcpStream::connect(&address).await.unwrap();
         let name = ServerName::try_from(NODES).unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
-        // A server that lets it in speaks first.
-        assert!(!matches!(stream.read(&mut [0]).await, Ok(1..)), "{who} was let in");
+        // The server sends first if it accepts the client.
+        assert!(!matches!(stream.read(&mut [0]).await, Ok(1..)), "{who} was accepted");
     }
 }
 
@@ -257,7 +256,7 @@ async fn nodes_make_a_cluster_over_tls_and_change_their_certificates_while_they_
     let expiry = date_time_ymd(2061, 12, 31).unix_timestamp();
     let said = format!("metrolith_grpc_certificate_expiry_timestamp_seconds {expiry}\n");
     for api in [&n0.api, &n1.api] {
-        until("the new certificate to be taken up", PATIENCE, || async {
+        until("the new certificate to be loaded", PATIENCE, || async {
             api.get("/metrics").await.unwrap().1.contains(&said).then_some(())
         })
         .await;

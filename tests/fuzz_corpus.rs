@@ -1,4 +1,4 @@
-//! Every kept fuzz input passes the checks of its target, on stable and without a fuzzer.
+//! Replays the fuzz corpus through each target's checks, on stable Rust and without a fuzzer.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -30,7 +30,7 @@ fn replay<T>(target: &str, check: fn(&[u8]) -> T) {
     let mut seen = 0;
     for entry in std::fs::read_dir(&dir).unwrap_or_else(|e| panic!("list {}: {e}", dir.display())) {
         let path = entry.unwrap().path();
-        // The name of the input stands above the panic, should there be one.
+        // Print the input's name so that it appears above any panic.
         println!("{}", path.display());
         check(&std::fs::read(&path).unwrap());
         seen += 1;
@@ -80,7 +80,7 @@ fn shard_entry() {
 
 /// Run by hand after a format has changed: `cargo test --test fuzz_corpus -- --ignored`.
 #[test]
-#[ignore = "writes the first inputs of the targets"]
+#[ignore = "writes the seed inputs of the fuzz targets"]
 fn write_seeds() {
     seeds::write(&corpus());
 }

@@ -1,4 +1,4 @@
-//! The order of the modules is a promise: a module imports only from modules above its own.
+//! Enforces the module order: a module imports only from modules listed before it.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use source::Source;
 
-/// Modules from the bottom of the dependencies to the top; the same order as in `src/lib.rs`.
+/// The modules in dependency order, as in `src/lib.rs`.
 const ORDER: [&str; 23] = [
     "error",
     "model",
@@ -35,17 +35,17 @@ const ORDER: [&str; 23] = [
     "testkit",
 ];
 
-/// Modules that may see less than what stands above them.
+/// Modules restricted to a subset of their predecessors.
 const NARROW: [(&str, &[&str]); 3] =
     [("config", &["error", "model"]), ("promql", &["error", "model"]), ("rules", &["error", "model", "promql"])];
 
-/// Modules of which none sees another: they meet in `ingest`.
+/// Modules that must not import each other; `ingest` connects them.
 const STRANGERS: [&str; 3] = ["raft", "head", "block"];
 
-/// Only tests, benches and fuzz targets may use it.
+/// The module that only tests, benches and fuzz targets may use.
 const FOR_TESTS: &str = "testkit";
 
-/// An import: the line (from 1) and the top-level module it reaches into.
+/// The 1-based line of an import and the top-level module it refers to.
 type Import = (usize, String);
 
 /// Every path of `code` that begins at the crate's root.
@@ -67,7 +67,7 @@ fn imports(code: &str) -> Vec<Import> {
     found
 }
 
-/// First words of the members of `a::b, c::{d, e}, f}`.
+/// Returns the first path segment of each member of `a::b, c::{d, e}, f}`.
 fn heads_of_group(group: &str) -> Vec<String> {
     let (mut heads, mut depth, mut expecting) = (Vec::new(), 0, true);
     for (at, c) in group.char_indices() {
@@ -99,11 +99,11 @@ fn climbs(source: &Source) -> Vec<usize> {
     lines.filter(|(_, line)| line.replace(' ', "").contains(&climb)).map(|(at, _)| at + 1).collect()
 }
 
-/// What is wrong with one import of `module`, if anything.
+/// Returns the reason why `module` must not import `target`, if any.
 fn complaint(module: &str, target: &str, in_test: bool) -> Option<String> {
     let place = |name: &str| ORDER.iter().position(|m| *m == name);
     let (Some(own), Some(other)) = (place(module), place(target)) else {
-        // Not a module: an item of the crate's root, of which there is none.
+        // The crate root has no items other than the listed modules.
         return Some(format!("{target} is not a module of the table"));
     };
     if own == other {
@@ -113,7 +113,7 @@ fn complaint(module: &str, target: &str, in_test: bool) -> Option<String> {
         return (!in_test).then(|| format!("{FOR_TESTS} is for tests"));
     }
     if other > own {
-        return Some(format!("{target} stands after {module}"));
+        return Some(format!("{target} is listed after {module}"));
     }
     if in_test {
         return None;
@@ -121,9 +121,9 @@ fn complaint(module: &str, target: &str, in_test: bool) -> Option<String> {
     if let Some((_, allowed)) = NARROW.iter().find(|(name, _)| *name == module)
         && !allowed.contains(&target)
     {
-        return Some(format!("{module} sees only {}", allowed.join(", ")));
+        return Some(format!("{module} may import only {}", allowed.join(", ")));
     }
-    (STRANGERS.contains(&module) && STRANGERS.contains(&target)).then(|| format!("{module} must not see {target}"))
+    (STRANGERS.contains(&module) && STRANGERS.contains(&target)).then(|| format!("{module} must not import {target}"))
 }
 
 #[test]

@@ -36,7 +36,7 @@ const FILES: [&str; 21] = [
     "type_and_unit",
 ];
 
-/// Evals of the corpus.
+/// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
 fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<Outcome> {
@@ -66,8 +66,8 @@ fn every_eval_passes() {
     assert_eq!(evals, EVALS);
 }
 
-/// With names removed by each operation the corpus (written for removal at the end) passes except where it tests just
-/// that difference.
+/// The corpus assumes delayed name removal. With immediate removal it still passes, except where it tests that
+/// difference.
 #[test]
 fn names_may_be_removed_at_once() {
     let Some(dir) = shared() else { return };
@@ -76,7 +76,7 @@ fn names_may_be_removed_at_once() {
     for name in FILES.into_iter().filter(|name| !matches!(*name, "name_label_dropping" | "type_and_unit")) {
         failed.extend(failing(name, run(&dir, name, options)));
     }
-    // Their annotations name the metric, which these functions do not do then: the text differs by that name alone.
+    // With immediate removal these annotations omit the metric name, which is their only difference.
     let named = failed.len();
     let of_buckets =
         ["has NaN observations", "mix of classic and native histograms", "is missing or has a malformed value"];

@@ -1,12 +1,12 @@
 //! The fast engine against the reference evaluator, on random queries and data.
 //!
-//! *Invariants:* both give the same answer, the same error or the same annotations, as `random::answers` defines it, and
-//! the engine gives it on one thread and on four, bit for bit and with the same figures. The
-//! pairs of a run depend on nothing but their number and the seed.
+//! *Invariants:* both return the same values, errors and annotations, as defined by `random::answers`. The engine's
+//! results and statistics are bit-identical on one thread and on four. The seed and the number of pairs determine a
+//! run.
 //!
 //! *Not here:* Prometheus' own scripts (`promql_conformance`, `promql_reference`).
 //!
-//! `METROLITH_PAIRS=100000` makes it a long run, `METROLITH_SEED` another one.
+//! `METROLITH_PAIRS=100000` gives a long run; `METROLITH_SEED` selects other pairs.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -30,14 +30,14 @@ use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, Test
 use random::answers::{Answer, difference};
 use random::data::RandomData;
 
-/// Pairs of a run under `cargo test`.
+/// The default number of query and data pairs.
 const PAIRS: u32 = 300;
-/// Pairs from one seed: a difference ends the rest of them.
+/// The number of pairs per batch; a difference skips the rest of its batch.
 const BATCH: u32 = 500;
-/// Differences after which a run ends.
+/// The run stops after this many differences.
 const ENOUGH: usize = 12;
 
-/// What an answer is worth as a comparison.
+/// Classifies a result, to report how much the run covered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Kind {
     fails: bool,
@@ -91,7 +91,7 @@ fn pair() -> impl Strategy<Value = Pair> {
     parts.prop_map(|(query, data, times, options)| Pair { query, data, times, options })
 }
 
-/// Whether the order of an instant answer means something.
+/// Whether the order of an instant result is significant.
 fn is_ordered(ast: &Ast) -> bool {
     use FunctionName as F;
     match ast.expr(ast.unwrap_parens(ast.root)) {
@@ -103,10 +103,10 @@ fn is_ordered(ast: &Ast) -> bool {
     }
 }
 
-/// Compares; `None` where the query cannot be read.
+/// Compares the engine with the reference. Returns `None` if the query is invalid.
 fn compare(pair: &Pair) -> Option<Result<Kind, String>> {
     let ast = parse(&pair.query, ParseOptions::all()).ok()?;
-    // A range query yields no range vector; the one who asks sees to that.
+    // Callers of the engine reject range queries that would return a range vector.
     if ast.value_type(ast.root) == ValueType::Matrix && matches!(pair.times, Times::Range(_)) {
         return None;
     }
@@ -117,9 +117,9 @@ fn compare(pair: &Pair) -> Option<Result<Kind, String>> {
         futures::executor::block_on(engine.query(&source, &ast, pair.times, &cancel))
     };
     let (got, helped) = (ask(&Helpers::new(0)), ask(&Helpers::eager(3)));
-    // Every float prints as itself; NaN does not equal itself.
+    // Compare the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
     if format!("{got:?}") != format!("{helped:?}") {
-        return Some(Err(format!("one thread answers {got:?}, four answer {helped:?}")));
+        return Some(Err(format!("one thread returns {got:?}, four return {helped:?}")));
     }
     Some(match difference(&pair.query, is_ordered(&ast), &want, &got) {
         None => Ok(Kind::of(&want)),
@@ -161,7 +161,7 @@ fn engine_and_reference_agree() {
     }
     let count = |f: fn(&Kind) -> bool| compared.iter().filter(|kind| f(kind)).count();
     println!(
-        "{} pairs of a query and data compared: {} answers with values, {} errors, {} with annotations",
+        "{} pairs of a query and data compared: {} results with values, {} errors, {} with annotations",
         compared.len(),
         count(|k| k.has_values),
         count(|k| k.fails),

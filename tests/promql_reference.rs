@@ -1,7 +1,6 @@
 //! Prometheus' own PromQL test scripts against the reference evaluator.
 //!
-//! *Invariants:* every eval of every script passes, in all the variants the runner makes of it: what the fast engine is
-//! compared with is right itself.
+//! *Invariants:* every eval of every script passes in all the runner's variants, which validates the engine's oracle.
 //!
 //! *Not here:* the scripts (shared test data), the comparison (`promql_equivalence`).
 

@@ -1,4 +1,4 @@
-//! Metrolith's own PromQL test scripts: what Prometheus' do not cover.
+//! Metrolith's own PromQL test scripts, for cases that Prometheus' scripts do not cover.
 //!
 //! *Invariants:* every eval passes, in the engine and in the reference evaluator.
 //!

@@ -1,6 +1,6 @@
 //! Prometheus' PromQL test scripts over a real head and real blocks.
 //!
-//! *Invariants:* wherever samples are kept, every eval yields what it yields in memory.
+//! *Invariants:* every eval gives the same result as in memory, wherever the samples are stored.
 //!
 //! *Not here:* the scripts in memory, with all variants of each eval (`promql_conformance`).
 
@@ -22,7 +22,7 @@ use metrolith::testkit::script::{self, Storage};
 use metrolith::testkit::shared;
 use metrolith::testkit::stored_source::{Kept, StoredSource};
 
-/// Evals of the corpus.
+/// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
 fn failing(kept: Kept) -> Vec<String> {
@@ -46,7 +46,7 @@ fn failing(kept: Kept) -> Vec<String> {
     failed
 }
 
-/// Counters of 300 targets, each load half an hour.
+/// Writes counters of 300 targets, half an hour per load.
 fn fill(storage: &mut impl Storage, loads: i64) {
     for load in 0..loads {
         for target in 0..300 {
@@ -61,7 +61,7 @@ fn fill(storage: &mut impl Storage, loads: i64) {
     }
 }
 
-/// Also the samples that no step looks at, which heads hand out and blocks do not.
+/// A source that also returns the samples no step reads, as heads do and blocks do not.
 struct Whole<'a>(&'a MemorySource);
 
 impl Source for Whole<'_> {
@@ -100,7 +100,7 @@ fn one_and_four_threads_agree_bit_for_bit_on_what_is_stored() {
             let (seen, all) = (read(&memory), read(&Whole(&memory)));
             let expected = match kept {
                 Kept::Head => all..=all,
-                // Where a block ends in a window it hands out the newest sample that it has.
+                // A block that ends inside a window also returns its newest sample.
                 Kept::Blocks => seen..=seen + (all - seen) / 10,
                 Kept::Both => seen..=all,
             };

@@ -1,9 +1,9 @@
-//! Reads from a node that has no replica of some shards, against a node that has them all.
+//! Compares reads on a node that lacks some shards with reads on a node that has them all.
 //!
-//! *Invariants:* the shards are the same ones, so whatever differs is what became of a head on its way. What stands for the
-//! connection between the nodes is the seam that queries use: requests in, pieces out.
+//! *Invariants:* both nodes use the same shards, so any difference comes from transferring a head. The network is
+//! replaced at the queries' transport seam, which maps a request to a stream of chunks.
 //!
-//! *Not here:* parts one by one (`head::part`), the connection itself (`peers`).
+//! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -56,7 +56,7 @@ const SHARDS: u32 = 4;
 const EPOCH: Epoch = Epoch(1);
 const TOTAL_BYTES: u64 = 1 << 30;
 
-/// The shards, and what two nodes know of the cluster.
+/// The shards and meta state shared by both nodes.
 struct World {
     shards: Vec<Arc<Shard>>,
     views: Views,
@@ -74,7 +74,7 @@ fn shards(of: impl IntoIterator<Item = Arc<Shard>>) -> Shards {
     all
 }
 
-/// Meta as it is when node 1 has all replicas.
+/// Returns a meta state in which node 1 has all replicas.
 fn views() -> Views {
     let (mut machine, views) = meta::Machine::new();
     let node = meta::Node {
@@ -116,12 +116,12 @@ impl World {
         Self { shards: all, views: views(), server, _host: host }
     }
 
-    /// A node that has the shards whose bit is set, and asks for the others.
+    /// Builds a node that has the shards in the bit mask `here` and fetches the others.
     fn queries(&self, here: u32, max_bytes: usize, ask: AskNode) -> Arc<Queries> {
         self.distributing(here, max_bytes, ask, None)
     }
 
-    /// As [`World::queries`], one that has others evaluate what they have.
+    /// Like [`World::queries`], but the node can also send fragments to others.
     fn distributing(&self, here: u32, max_bytes: usize, ask: AskNode, evaluate: Option<AskEvaluate>) -> Arc<Queries> {
         let mut registry = Registry::default();
         let bucket = Bucket::open("memory://").unwrap();
@@ -153,13 +153,13 @@ impl World {
         Arc::new(Queries::new(Arc::new(leaf), node, options, Arc::new(SystemClock::new()), metrics))
     }
 
-    /// Asks the shards themselves, whichever node is meant.
+    /// Returns a transport that serves heads from the shared shards, whichever node is addressed.
     fn ask(&self) -> AskNode {
         let server = self.server.clone();
         Arc::new(move |_, request| server.serve(request).map(Ok).boxed())
     }
 
-    /// Has the node evaluate that has all shards.
+    /// Returns a transport that evaluates fragments on the node with all shards.
     fn evaluate(&self) -> AskEvaluate {
         let near = self.near();
         Arc::new(move |_, request| near.evaluate(request).map(Ok).boxed())
@@ -223,7 +223,7 @@ fn job(kind: QueryKind) -> Job {
     Job { tenant: TenantId::anonymous(), kind, text: "test".into(), times: None }
 }
 
-/// Everything that can be looked up, as text.
+/// Runs every kind of look-up and returns the results as text.
 async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange) -> String {
     let (matchers, selectors) = (matchers.to_vec(), vec![matchers.to_vec()]);
     let own = selectors.clone();
@@ -283,7 +283,7 @@ fn request(text: &str, times: Times) -> QueryRequest {
 
 async fn answer(queries: &Arc<Queries>, text: &str, times: Times) -> String {
     match queries.run(request(text, times)).await {
-        // Every float prints as itself; NaN does not equal itself.
+        // Use the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
         Ok(answered) => {
             let result = &answered.result;
             format!("{:?} {:?} {}", result.value, result.annotations, result.stats.samples_read)
@@ -342,7 +342,7 @@ proptest! {
     }
 }
 
-/// Bytes of a part with a bit of everything.
+/// Encodes a head part with several windows, out-of-order samples, start timestamps and exemplars.
 fn part(want: Want<'_>) -> Vec<u8> {
     let (tenant, mut head) = (TenantId::anonymous(), Head::new(HeadOptions::default(), 0));
     for n in 0..3 {
@@ -358,12 +358,12 @@ fn part(want: Want<'_>) -> Vec<u8> {
     part.into_pieces().flat_map(Result::unwrap).collect()
 }
 
-/// Reads bytes as a part, and looks at all that comes out.
+/// Decodes bytes as a head part and reads all its contents.
 fn survives(bytes: &[u8]) -> Result<(), String> {
     let (tenant, all) = (TenantId::anonymous(), TimeRange::all());
     let mut reader = PartReader::default();
     reader.read(bytes).map_err(|e| e.to_string())?;
-    let head = reader.finish().ok_or("it has no end")?;
+    let head = reader.finish().ok_or("the part is truncated")?;
     let mut columns = Columns::default();
     for series in head.select(&tenant, &[], all) {
         let mut cursor = series.into_cursor();
@@ -387,7 +387,7 @@ proptest! {
         prop_assert_eq!(survives(&whole), Ok(()));
         prop_assert!(survives(&whole[..whole.len() - 1]).is_err());
         let _ = survives(&[&whole[..8], &bytes].concat());
-        // Payloads that are changed under a checksum that fits.
+        // Mutate the payloads and recompute their checksums.
         let (mut changed, mut rest) = (whole[..8].to_vec(), &whole[8..]);
         while !rest.is_empty() {
             let len = u64::from_le_bytes(rest[1..9].try_into().unwrap()) as usize;
@@ -432,7 +432,7 @@ async fn a_part_that_takes_more_than_the_query_may_hold_ends_while_it_streams() 
     let taken = Arc::new(AtomicUsize::new(0));
     let (ask, counted) = (world.ask(), Arc::clone(&taken));
     let count: AskNode = Arc::new(move |node, mut request| {
-        // As one that does not mind what the asker can take.
+        // Imitate a server that ignores the caller's limit.
         request.max_bytes = u64::MAX;
         let counted = Arc::clone(&counted);
         let count = move |_: &_| {
@@ -448,7 +448,7 @@ async fn a_part_that_takes_more_than_the_query_may_hold_ends_while_it_streams() 
     let refused = answer(&world.queries(0, 700_000, count), COUNT, NOW).await;
     assert!(refused.contains("query.max_bytes is 700000"), "{refused}");
     assert!(taken.load(Ordering::Relaxed) < pieces);
-    // The other side stops by itself, too.
+    // The server also enforces the limit.
     let refused = answer(&world.queries(0, 700_000, world.ask()), COUNT, NOW).await;
     assert!(refused.contains("query.max_bytes is"), "{refused}");
 }
@@ -500,7 +500,7 @@ async fn uneven(series: usize) -> World {
     world
 }
 
-/// How often something was asked for, and the bytes that came.
+/// Counts requests and received bytes.
 #[derive(Clone, Default)]
 struct Traffic(Arc<[AtomicUsize; 2]>);
 
@@ -513,7 +513,7 @@ impl Traffic {
         self.0[1].fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// What was counted; counting begins anew.
+    /// Returns and resets both counters.
     fn take(&self) -> (usize, usize) {
         (self.0[0].swap(0, Ordering::Relaxed), self.0[1].swap(0, Ordering::Relaxed))
     }
@@ -537,7 +537,7 @@ fn counting_parts(ask: AskEvaluate, traffic: Traffic) -> AskEvaluate {
     })
 }
 
-/// Instants and ranges.
+/// The evaluation times: one instant and two ranges.
 const WHEN: [Times; 3] = [
     NOW,
     Times::Range(StepGrid { start: 300_000, end: 1_700_000, step: 35_000 }),
@@ -568,7 +568,7 @@ async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
             "topk(2, sum by (g) (rate(x_total[2m])))",
             "sum(sum by (g) (x_total))",
             "max_over_time(sum by (g) (rate(x_total[2m]))[5m:30s])",
-            // With an annotation that each part has.
+            // Every fragment of these produces the same annotation.
             "sum by (g) (rate(y[2m]))",
             "sum(quantile_over_time(3, x_total[2m]))",
             "sum({__name__=~\"x_total|y\"})",
@@ -581,7 +581,7 @@ async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
                 parts.take();
                 assert_eq!(answer(&far, query, times).await, want, "{query} {times:?} {here:b}");
                 assert_eq!(parts.take().0, 1, "{query} is evaluated elsewhere");
-                // Only how far the tenant's samples are settled was asked.
+                // The only head requests were for the tenant's settled time.
                 let asked = heads.take();
                 assert!(asked.1 < 1000, "{query}: {asked:?}");
             }
@@ -648,12 +648,12 @@ async fn a_node_that_does_not_evaluate_costs_no_answer() {
             let evaluate = Arc::clone(&evaluate);
             move |node, request| evaluate(node, request).take(1).chain(stream::iter([Err(failed())])).boxed()
         }),
-        // As one of another version.
+        // Imitate a node of another version.
         Arc::new({
             let evaluate = Arc::clone(&evaluate);
             move |node, request| evaluate(node, EvaluateRequest { version: 99, ..request }).boxed()
         }),
-        // As one that answers for shards that somebody else has.
+        // Imitate a node that responds for the wrong shards.
         Arc::new(move |node, request| evaluate(node, EvaluateRequest { of: vec![0], ..request }).boxed()),
     ];
     for (n, broken) in answers.into_iter().enumerate() {
@@ -707,7 +707,7 @@ async fn a_part_is_refused_by_a_node_that_does_not_have_all_of_it() {
 async fn an_asker_that_goes_away_ends_what_was_evaluated_for_it() {
     let world = uneven(5).await;
     let server = world.near();
-    // It waits for a shard that somebody writes to for a long time.
+    // The fragment blocks on a shard whose write lock is held.
     let evaluate: AskEvaluate = {
         let server = Arc::clone(&server);
         Arc::new(move |_, request| server.evaluate(request).map(Ok).boxed())

@@ -1,4 +1,5 @@
-//! Real scrapes as blocks: every sample comes back bit for bit, and the bytes per sample stay within the bar.
+//! Real scrapes written as blocks: every sample reads back bit for bit, and the size per sample stays within its
+//! target.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -20,7 +21,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 
-/// Most bytes a sample of a 2 h flush may take, labels included.
+/// The maximum bytes per sample of a 2 h flush, labels included.
 const BAR: f64 = 0.33;
 
 fn batches(path: &FsPath) -> impl Iterator<Item = RecordBatch> {
@@ -116,7 +117,7 @@ async fn flushes_of_real_scrapes_are_exact_and_small() {
         assert_eq!(block.samples, series.iter().map(|(_, s)| s.len() as u64).sum::<u64>());
         bytes += block.files.iter().map(|f| f.bytes.len()).sum::<usize>();
         samples += block.samples;
-        // Reading is checked on every third window: the whole of the data takes minutes unoptimised.
+        // Read back only every third window: all of them take minutes in a debug build.
         if n % 3 == 0 {
             assert_reads_back(block, &series).await;
         }

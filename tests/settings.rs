@@ -1,4 +1,4 @@
-//! The page about settings says what the code does, and wrong settings are refused in words that help.
+//! The settings reference matches the code, and invalid settings are rejected with helpful messages.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -12,7 +12,7 @@ fn the_page_about_settings_is_the_one_the_code_writes() {
     assert!(page == metrolith::config::docs::markdown(), "docs/configuration.md is out of date: run `make fix`");
 }
 
-/// Runs the program; what it says of the error, and its exit code.
+/// Runs the program; returns the first line of stderr and the exit code.
 fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option<i32>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
     let output = command.args(args).envs(variables.iter().copied()).current_dir(dir).output().unwrap();
@@ -20,7 +20,7 @@ fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option
     (said.lines().next().unwrap_or_default().to_owned(), output.status.code())
 }
 
-/// Wrong settings as a file has them, and what `config check` and `serve` say.
+/// Invalid configuration files, and the errors expected from `config check` and `serve`.
 const FILES: [(&str, &str); 14] = [
     ("shards: 0", "line 1: shards: must be from 1 to 4096, is 0"),
     ("query: {timeout: soon}", "line 1: query.timeout: expected a duration such as 15s or 1h30m, got \"soon\""),
@@ -79,7 +79,7 @@ fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
     assert!(said.contains("setting bucket: open bucket") && code == Some(2), "{said}");
     std::fs::write(dir.path().join("m.yaml"), "bucket: ./history\nlog: {level: Warning}\nhttp: localhost:9009\n")
         .unwrap();
-    // Kubernetes sets it for a service called metrolith.
+    // Kubernetes sets this variable for a service named metrolith.
     let (said, code) = run(dir.path(), &[("METROLITH_PORT", "tcp://10.0.0.1:9009")], &["config", "check", "m.yaml"]);
     assert_eq!((said.as_str(), code), ("", Some(0)));
 }

@@ -1,8 +1,10 @@
 //! Many seeds of the simulated cluster, each in a process of its own.
 //!
-//! `METROLITH_SEED=K` runs one and prints its trace, with `RUST_LOG=metrolith=debug` also what its nodes log;
-//! `METROLITH_SEEDS=N` runs N, beginning with `METROLITH_FIRST_SEED`.
-//! Without either a short run and the seeds kept in `chaos/seeds.txt`. `METROLITH_SIM_SECONDS` is how long faults go on.
+//! - `METROLITH_SEED=K` runs one seed and prints its trace; `RUST_LOG=metrolith=debug` adds the nodes' logs.
+//! - `METROLITH_SEEDS=N` runs N seeds, starting at `METROLITH_FIRST_SEED`.
+//! - `METROLITH_SIM_SECONDS` sets the length of the fault phase.
+//!
+//! The default is a short run plus the regression seeds in `chaos/seeds.txt`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test code, helpers included")]
 
@@ -15,19 +17,19 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-// A third of the time, with the standard one, goes to memory.
+// With the system allocator, a third of the run time is spent on allocation.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Seeds of a run that nobody asked more of.
+/// The default number of seeds.
 const SEEDS: u64 = 20;
 const SECONDS: u64 = 5;
 
-/// What the standard library asks for the keys of its hash maps, answered in place of libc's: always the same. tokio takes
-/// its own randomness from there (which of several waiting tasks is woken first), and can be given a seed only by a flag
-/// for the compiler.
+/// Replaces libc's `getrandom` with constant output, which fixes the standard library's hash map keys. tokio derives
+/// its own randomness (which waiting task wakes first) from those keys, and can otherwise be seeded only with a
+/// compiler flag.
 #[unsafe(no_mangle)]
-#[allow(unsafe_code, reason = "the standard library asks through a C interface, a weak symbol meant to be replaced")]
+#[allow(unsafe_code, reason = "the standard library calls this weak C symbol, which is meant to be replaced")]
 extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     if !buffer.is_null() && length > 0 {
         // SAFETY: the caller owns `length` bytes at `buffer`.
@@ -47,12 +49,12 @@ fn seconds() -> u64 {
 fn simulate(running: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let outcome = runtime.block_on(running);
-    // What still waits would be dropped in an order of tokio's own; nothing looks any more.
+    // Leak the runtime: tokio would drop pending tasks in an unspecified order, and the result is already complete.
     std::mem::forget(runtime);
     outcome
 }
 
-/// What one process says of its seed: the trace, then what was violated.
+/// The result of one seed, parsed from its process's output.
 #[derive(Debug, PartialEq, Eq)]
 struct Verdict {
     seed: u64,
@@ -79,7 +81,7 @@ fn elsewhere(seed: u64, seconds: u64, planted: &str) -> Verdict {
     let number = |prefix| lines(prefix).concat().parse().unwrap_or(0);
     let mut violations: Vec<String> = lines("violated ");
     let said = String::from_utf8_lossy(&out.stderr);
-    // A task that panics would be covered for by other nodes.
+    // Count panics as violations, because other nodes would mask a failed task.
     violations.extend(said.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
     if trace.is_empty() {
         violations.push(format!("crashed: {}", said.lines().take(6).collect::<Vec<_>>().join(" | ")));
@@ -88,7 +90,7 @@ fn elsewhere(seed: u64, seconds: u64, planted: &str) -> Verdict {
     Verdict { seed, trace: trace.concat(), acked, blocks, violations }
 }
 
-/// Runs seeds, each so many seconds, on all processors; their verdicts in order.
+/// Runs `(seed, seconds)` pairs on all CPUs and returns the verdicts in seed order.
 fn all(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
     let (next, verdicts) = (AtomicU64::new(0), parking_lot::Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -106,14 +108,14 @@ fn all(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
     verdicts
 }
 
-/// Seeds that failed once, with the seconds they ran.
+/// Returns the seeds that failed in the past, with their durations in seconds.
 fn kept() -> Vec<(u64, u64)> {
     let text = std::fs::read_to_string("chaos/seeds.txt").unwrap();
     let lines = text.lines().map(|l| l.split('#').next().unwrap().trim()).filter(|l| !l.is_empty());
     lines.map(|l| l.split_once(' ').unwrap()).map(|(a, b)| (a.parse().unwrap(), b.parse().unwrap())).collect()
 }
 
-/// One seed in this process; without `METROLITH_SEED` there is nothing to do.
+/// Runs one seed in this process; does nothing without `METROLITH_SEED`.
 #[test]
 fn one_seed() {
     let Some(seed) = number("METROLITH_SEED") else { return };
@@ -121,7 +123,7 @@ fn one_seed() {
     let planted = Planted::ALL.iter().find(|(name, _)| *name == planted).map(|(_, planted)| *planted);
     let quiet = std::env::var_os("METROLITH_SIM_QUIET").is_some();
     if let Ok(targets) = std::env::var("RUST_LOG") {
-        // `EnvFilter` makes hash maps, whose keys would then differ for everybody after it: another trace.
+        // Avoid `EnvFilter`: its hash maps would shift the keys of all later ones and change the trace.
         let targets: Targets = targets.parse().unwrap();
         tracing_subscriber::registry().with(tracing_subscriber::fmt::layer().without_time()).with(targets).init();
     }
@@ -140,7 +142,7 @@ fn invariants_hold_for_every_seed() {
     }
     let first: u64 = number("METROLITH_FIRST_SEED").unwrap_or(1);
     let asked = (first..first + number("METROLITH_SEEDS").unwrap_or(SEEDS)).map(|seed| (seed, seconds()));
-    // The kept ones first: they take longest.
+    // Run the regression seeds first, because they take longest.
     let verdicts = all(&kept().into_iter().chain(asked).collect::<Vec<_>>(), "");
     let (acked, blocks) = verdicts.iter().fold((0, 0), |(acked, blocks), v| (acked + v.acked, blocks + v.blocks));
     println!("{} seeds, {acked} samples acknowledged, {blocks} blocks written", verdicts.len());
@@ -150,7 +152,7 @@ fn invariants_hold_for_every_seed() {
         .map(|v| format!("METROLITH_SEED={} {}", v.seed, v.violations.join("\n    ")))
         .collect();
     assert!(failed.is_empty(), "{} seeds failed\n{}", failed.len(), failed.join("\n"));
-    assert!(acked > 0 && blocks > 0, "nothing was written or flushed, so nothing was shown");
+    assert!(acked > 0 && blocks > 0, "nothing was written or flushed, so the run proves nothing");
 }
 
 #[test]
@@ -187,7 +189,7 @@ fn a_bucket_stays_as_large_as_the_retention_asks_for() {
         let [third, fifth] = sizes;
         println!(
             "third day {third} B, fifth day {fifth} B, {}",
-            if expires { "kept for 2 h" } else { "kept for good" }
+            if expires { "kept for 2 h" } else { "kept indefinitely" }
         );
         assert!(third > 0 && expires == (fifth < third + third / 4), "{third} {fifth}");
     }
@@ -202,12 +204,12 @@ fn a_seed_goes_the_same_way_every_time() {
     }
 }
 
-/// Seeds until a planted mistake is noticed by one of `invariants`; `likely` is the first, to save time.
+/// Runs seeds until one of `invariants` detects a planted mistake, starting at `likely` to save time.
 fn noticed(planted: &str, likely: u64, invariants: &[&str]) {
     noticed_in(SECONDS, planted, likely, invariants);
 }
 
-/// The same with seeds of so many seconds.
+/// Like `assert_detected`, with a fault phase of `seconds`.
 fn noticed_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
     let seeds: Vec<_> = (likely..likely + 40).map(|seed| (seed, seconds)).collect();
     for some in seeds.chunks(2) {
@@ -217,7 +219,7 @@ fn noticed_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
             return;
         }
     }
-    panic!("{planted} goes unnoticed");
+    panic!("{planted} was not detected");
 }
 
 #[test]

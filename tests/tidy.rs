@@ -1,4 +1,4 @@
-//! The shape of the sources: heads that explain, files and functions of a size one can read, documents that exist.
+//! Source hygiene: module documentation, file and function lengths, format descriptions and document links.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -8,27 +8,26 @@ use std::path::Path;
 
 use source::Source;
 
-/// Most lines of a file before its inline tests.
+/// The maximum length of a file, excluding inline tests.
 const FILE_LINES: usize = 500;
-/// Most lines of a function.
 const FUNCTION_LINES: usize = 70;
-/// From this size on a file says what always holds in it and what is not its business.
+/// Files longer than this must document `*Invariants:*` and `*Not here:*`.
 const EXPLAINED_LINES: usize = 150;
 
-/// Files and functions above the ceiling, with their present size. It only shrinks: a smaller size must be written
-/// here, a larger one fails.
+/// Files and functions exempt from the limits, with their current length. Growth fails the test, and a reduction must
+/// be recorded here.
 const RATCHET: [(&str, usize); 0] = [];
 
-/// Modules that write bytes others must be able to read: each has a `format.md`, included in its documentation.
+/// Modules that define a binary format. Each includes a `format.md` in its documentation.
 const FORMATS: [&str; 5] = ["chunk", "raft", "head", "block", "store"];
 
 #[test]
 fn every_module_begins_by_saying_what_it_is() {
     let mut wrong = Vec::new();
     for source in source::all().iter().filter(|s| !s.is_test_file()) {
-        // A format's text may stand first.
+        // An included format description may come first.
         if !source.text.starts_with("//! ") && !source.text.starts_with("#![doc = include_str!") {
-            wrong.push(format!("{}: the first line says what the module is: `//! …`", source.path));
+            wrong.push(format!("{}: the first line must describe the module: `//! …`", source.path));
             continue;
         }
         let head: String = source
@@ -40,7 +39,7 @@ fn every_module_begins_by_saying_what_it_is() {
         if source.lines_before_tests() > EXPLAINED_LINES {
             for word in ["*Invariants:*", "*Not here:*"] {
                 if !head.contains(word) {
-                    wrong.push(format!("{}: the head of a file this long has {word}", source.path));
+                    wrong.push(format!("{}: the module comment of a file this long needs {word}", source.path));
                 }
             }
         }
@@ -66,14 +65,16 @@ fn files_and_functions_stay_readable() {
     let large: Vec<_> = [over(&files, FILE_LINES), over(&functions, FUNCTION_LINES)].concat();
     for (name, lines) in &large {
         match RATCHET.iter().find(|(known, _)| known == name) {
-            None => wrong.push(format!("{name} has {lines} lines: split it by noun")),
+            None => wrong.push(format!("{name} has {lines} lines: split it up")),
             Some((_, most)) if lines > most => wrong.push(format!("{name} has grown from {most} to {lines} lines")),
-            Some((_, most)) if lines < most => wrong.push(format!("{name} has shrunk to {lines} lines: write it down")),
+            Some((_, most)) if lines < most => {
+                wrong.push(format!("{name} has shrunk to {lines} lines: update RATCHET"))
+            }
             Some(_) => {}
         }
     }
     for (name, _) in RATCHET.iter().filter(|(known, _)| !large.iter().any(|(name, _)| name == known)) {
-        wrong.push(format!("{name} is small enough now: take it out of the ratchet"));
+        wrong.push(format!("{name} is small enough now: remove it from RATCHET"));
     }
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
@@ -130,11 +131,11 @@ fn measures_functions() {
 fn formats_are_described_beside_their_code() {
     for module in FORMATS {
         let path = source::root().join("src").join(module).join("format.md");
-        assert!(path.exists(), "src/{module}/format.md describes the bytes src/{module} writes");
+        assert!(path.exists(), "src/{module}/format.md must describe the bytes src/{module} writes");
         let included = source::all()
             .iter()
             .any(|s| s.module()[0] == module && s.text.contains("include_str!") && s.text.contains("format.md"));
-        assert!(included, "src/{module}/format.md is part of the module's documentation (include_str!)");
+        assert!(included, "src/{module}/format.md must be part of the module's documentation (include_str!)");
     }
 }
 
@@ -160,7 +161,7 @@ fn links_between_documents_lead_somewhere() {
             }
         }
     }
-    assert!(wrong.is_empty(), "links that lead nowhere:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "broken links:\n{}", wrong.join("\n"));
 }
 
 /// Targets of `[text](target)` outside code blocks.
@@ -174,7 +175,7 @@ fn links(text: &str) -> Vec<String> {
         if fenced {
             continue;
         }
-        // Odd pieces between backquotes are code.
+        // Skip inline code: every second part between backquotes.
         let prose: String = line.split('`').step_by(2).collect::<Vec<_>>().join("`");
         for (at, _) in prose.match_indices("](") {
             let rest = &prose[at + 2..];

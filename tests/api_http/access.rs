@@ -1,18 +1,18 @@
-//! Users, tokens and TLS by a web configuration file.
+//! Users, tokens and TLS, configured in a web configuration file.
 
 use reqwest::header::AUTHORIZATION;
 use sha2::{Digest, Sha256};
 
 use super::*;
 
-/// A node with a web configuration file, and a client of it that is nobody.
+/// Starts a node with a web configuration file; the client has no credentials.
 async fn start(dir: &Path, text: &str) -> Served {
     let file = dir.join("web.yml");
     std::fs::write(&file, text).unwrap();
     Served::start_with(dir, &[("web_config_file", &file.display().to_string())], &[]).await
 }
 
-/// Asks as a caller and as a tenant.
+/// Sends a request with the given `Authorization` and tenant headers, omitting empty ones.
 async fn ask(served: &Served, login: &str, tenant: &str, method: &str, path: &str) -> Reply {
     let url = format!("{}{path}", served.url);
     let mut request = served.client.request(method.parse().unwrap(), url);
@@ -67,7 +67,7 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         (&reader, "a", "POST", "/api/v1/admin/flush", 403),
         (&reader, "a", "POST", "/-/reload", 403),
         (sender, "", "GET", query, 403),
-        // An empty body is no request: it was let in.
+        // The 400 for the empty body shows that the request was authorised.
         (sender, "", "POST", write, 400),
         (sender, "b", "POST", write, 403),
     ] {

@@ -1,6 +1,6 @@
-//! Range queries through the results cache, and the same past it: the answers are equal to the last byte.
+//! Range queries return byte-identical responses with and without the results cache.
 //!
-//! `METROLITH_CASES=500` makes it a long run, `METROLITH_SEED` (up to 255) another one.
+//! `METROLITH_CASES=500` gives a long run; `METROLITH_SEED` (up to 255) selects other cases.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +13,14 @@ use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRu
 use super::requests::series;
 use super::{Served, now_ms, seconds};
 
-/// Distance of scrapes, milliseconds.
+/// The scrape interval in milliseconds.
 const SCRAPE: i64 = 15_000;
-/// How late samples may come that the tests send, milliseconds.
+/// The maximum lateness of accepted samples, in milliseconds.
 const LATE: i64 = 120_000;
-/// The newest sample of a tenant is so far ahead of the others, because an hour is never late.
+/// How far a tenant's newest sample is ahead of the rest; samples within an hour of it never count as late.
 const AHEAD: i64 = 3_605_000 - LATE;
 
-/// Of every kind: kept and not, with and without annotations, sums whose last bits tell their order.
+/// Cacheable and uncacheable queries, with and without annotations, and sums whose rounding depends on series order.
 const QUERIES: &[&str] = &[
     "g",
     "g > 0",
@@ -74,19 +74,19 @@ const QUERIES: &[&str] = &[
     "g + h",
 ];
 
-/// What happens between two queries.
+/// One action of a test case.
 #[derive(Debug, Clone)]
 enum Event {
-    /// So many scrapes of the series whose bit is set.
+    /// The number of scrapes, and a bit mask of the scraped series.
     Scrape(u8, u16),
-    /// A sample of a series so long before the newest, milliseconds.
+    /// A late sample: the series, and its age in milliseconds relative to the last scrape.
     Late(usize, i64),
     Flush,
-    /// One of the queries of the case, how many steps before the newest sample it ends, and how many it has.
+    /// A query: its index in the case, how many steps before the last scrape it ends, and its length in steps.
     Ask(usize, i64, i64),
 }
 
-/// The queries of a case, few so that they meet again, the distance of steps, and what happens.
+/// The queries (few, so that they repeat), step and events of a test case.
 #[derive(Debug, Clone)]
 struct Case {
     queries: Vec<usize>,
@@ -110,7 +110,7 @@ fn case() -> impl Strategy<Value = Case> {
         .prop_map(|(queries, step, events)| Case { queries, step, events })
 }
 
-/// A tenant to which things happen.
+/// The tenant that a case runs against.
 struct World<'a> {
     node: &'a Served,
     tenant: String,
@@ -118,17 +118,17 @@ struct World<'a> {
     scrapes: u64,
 }
 
-/// How many series there may be.
+/// The number of distinct series.
 const SERIES: usize = 16;
 
 impl World<'_> {
-    /// One of the series with the samples of some scrapes. The first labels by name are not the first ones in blocks.
+    /// Builds one series with the samples of some scrapes. Its labels sort differently by name than in block order.
     fn row(&self, which: usize, scrapes: std::ops::Range<u64>, t: i64) -> v1::TimeSeries {
         let pod = ["a", "b", "c"][which % 3];
         let (job, az) = (["x", "y"][which % 2], ["5", "4", "3", "2", "1"][which % 5]);
         let times = scrapes.zip(0..).map(|(n, i)| (n, t + i * SCRAPE));
         let noise = |n: u64| ((n * 16 + which as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f64;
-        // Of all sizes, so that sums are not exact.
+        // Vary the magnitude so that sums are inexact.
         let value = |n: u64| noise(n) / 10f64.powi((noise(n) as i64 % 11) as i32 - 2);
         let growing = |n: u64| (n % 50) as f64 * (which as f64 + 0.1) + noise(n) / 1e9;
         let floats = |of: &dyn Fn(u64) -> f64| -> Vec<(i64, f64)> { times.clone().map(|(n, t)| (t, of(n))).collect() };
@@ -158,7 +158,7 @@ impl World<'_> {
                 prop_assert_eq!(self.node.write_as(&self.tenant, newest(self.now)).await.status, 204);
             }
             Event::Late(which, late) => {
-                // It may be too late, or there already.
+                // The sample may be rejected as too late or conflicting.
                 let row = self.row(*which, self.scrapes..self.scrapes + 1, self.now - late);
                 let reply = self.node.write_as(&self.tenant, vec![row]).await;
                 prop_assert!([204, 400].contains(&reply.status), "{}", reply.body);
@@ -205,12 +205,12 @@ fn limits() -> Limits {
     Limits { out_of_order_time_window: std::time::Duration::from_secs(3600), ..Limits::default() }
 }
 
-/// Samples in every shard by which those of up to [`LATE`] before `t` may still come.
+/// Returns samples for every shard that move the lateness cut-off to [`LATE`] before `t`.
 fn newest(t: i64) -> Vec<v1::TimeSeries> {
     (0..30).map(|n| series(&[("__name__", "newest"), ("n", &n.to_string())], &[(t + AHEAD, 0.0)])).collect()
 }
 
-/// The figures of the results cache: `outcome reason` and how many, where there are any.
+/// Returns the non-zero request counters of the results cache, keyed by `outcome reason`.
 async fn outcomes(node: &Served) -> Vec<(String, u64)> {
     let text = node.get("/metrics").await.body;
     let of = |line: &str| {
@@ -306,7 +306,7 @@ async fn steps_that_look_ahead_wait_until_what_they_see_is_settled() {
     let write = |samples: Vec<(i64, f64)>| node.write_as("team", vec![series(&[("__name__", "m")], &samples)]);
     assert_eq!(write(samples).await.status, 204);
     assert_eq!(node.write_as("team", newest(last)).await.status, 204);
-    // All steps are older than any sample that may still come.
+    // All steps are older than any sample that can still be accepted.
     let (start, end) = (seconds(last - 400_000), seconds(last - 130_000));
     let ask = |cached: &'static str| {
         let range = [("query", "m offset -1m"), ("start", &start), ("end", &end), ("step", "10"), ("nocache", cached)];
@@ -314,10 +314,10 @@ async fn steps_that_look_ahead_wait_until_what_they_see_is_settled() {
         async move { node.ask_as(Some("team"), "query_range", &range).await.body }
     };
     let before = ask("0").await;
-    // A minute behind a step of the query, and between two scrapes.
+    // The sample lies one minute after a step of the query, between two scrapes.
     assert_eq!(write(vec![(last - 80_000, 999.0)]).await.status, 204);
     let after = ask("0").await;
-    // In quotes: a timestamp may hold these digits too.
+    // Match the quotes, because a timestamp may contain these digits too.
     assert!(!before.contains("\"999\"") && after.contains("\"999\""), "{after}");
     assert_eq!(after, ask("1").await);
     let partial = ("Partial".to_owned(), 1);

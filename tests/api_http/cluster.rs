@@ -1,4 +1,4 @@
-//! The cluster as a node tells it, and what operators change.
+//! The cluster status and administration endpoints.
 
 use crate::{Reply, Served};
 

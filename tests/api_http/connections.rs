@@ -1,4 +1,4 @@
-//! Clients as they are: long query strings, answers that nobody reads, more connections than there is room for.
+//! Awkward clients: long query strings, large rejected bodies and unread responses.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ async fn connect(node: &Served) -> TcpStream {
     TcpStream::connect(node.url.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
-/// Asks on a connection that stays open: libraries refuse to write such long requests. The status line and the answer.
+/// Sends a raw request on a persistent connection, because libraries reject such long URLs. Returns the status line and
+/// body.
 async fn ask(connection: &mut TcpStream, target: &str) -> (String, String) {
     let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();
@@ -42,7 +43,7 @@ async fn a_query_string_may_be_as_long_as_a_form() {
     let t = now_ms() - 60_000;
     let rows = ["pod-1", "pod-2"].map(|pod| series(&[("__name__", "up"), ("pod", pod)], &[(t, 1.0)]));
     assert_eq!(node.write(rows.into()).await.status, 204);
-    // As Grafana writes a variable with many values into a GET request.
+    // Grafana expands a multi-value variable into a GET request like this.
     let pods: String = (10..16_000).map(|i| format!("|some-deployment-with-a-name-that-is-long-{i}")).collect();
     let query = format!("up{{pod=~\"pod-1{pods}\"}}");
     assert!(query.len() > 700_000);
@@ -61,7 +62,7 @@ async fn a_client_that_first_sends_its_whole_body_learns_that_it_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let node = Served::start(dir.path()).await;
     let mut connection = connect(&node).await;
-    // More than sockets hold.
+    // The body exceeds the socket buffers.
     let body = vec![0; 16 << 20];
     for (path, tenant, encoding, status) in [
         ("/api/v1/write", "a", "zstd", "415 Unsupported Media Type"),
@@ -82,7 +83,7 @@ async fn a_client_that_first_sends_its_whole_body_learns_that_it_is_refused() {
 async fn cancelling_a_query_drops_an_answer_that_nobody_reads() {
     let dir = tempfile::tempdir().unwrap();
     let node = Served::start(dir.path()).await;
-    // More than sockets hold: 800,000 samples of twenty bytes.
+    // The response exceeds the socket buffers: 800,000 samples of twenty bytes.
     let query = "label_replace(vector(time()),%22a%22,%22b%22,%22%22,%22%22)".to_owned();
     let query = (0..80).map(|i| query.replace("%22b%22", &format!("%22{i}%22"))).collect::<Vec<_>>().join("+or+");
     let request = format!("GET /api/v1/query_range?query={query}&start=0&end=10000&step=1 HTTP/1.1\r\nHost: x\r\n\r\n");
@@ -100,7 +101,7 @@ async fn cancelling_a_query_drops_an_answer_that_nobody_reads() {
     while listed().await != serde_json::json!([]) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // The client learns that its answer is not whole.
+    // The client can detect that the response is truncated.
     let mut rest = Vec::new();
     let ended = stalled.read_to_end(&mut rest).await;
     assert!(ended.is_err() || !rest.ends_with(b"0\r\n\r\n"));

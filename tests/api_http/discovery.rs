@@ -1,4 +1,4 @@
-//! Finding out what there is: search as one types, and which labels make the most series.
+//! The search and cardinality endpoints.
 
 use metrolith::proto::prometheus::{MetricMetadata, WriteRequest, metric_metadata::MetricType};
 use prost::Message;
@@ -43,7 +43,7 @@ async fn search_answers_in_lines_with_what_fits_best() {
     expect("metric_names", &[], &format!("{all}\n{}", more(false))).await;
     let scored = r#"{"results":[{"name":"up","score":1.0}]}"#;
     let typed = [("search[]", "up"), ("sort_by", "score"), ("include_score", "true"), ("limit", "1")];
-    // Letters of it occur in "node_cpu_seconds_total" only the other way round.
+    // "node_cpu_seconds_total" contains these letters only in reverse order.
     expect("metric_names", &typed, &format!("{scored}\n{}", more(false))).await;
     let about = r#"{"results":[{"name":"up","type":"gauge","help":"whether it is \u003cup\u003e"}]}"#;
     let wanted = [("search[]", "UP"), ("case_sensitive", "false"), ("include_metadata", "1"), ("fuzz_threshold", "90")];

@@ -1,4 +1,4 @@
-//! Exemplars, federation and remote read: what other servers and Grafana take besides answers of queries.
+//! Exemplars, federation and remote read.
 
 use metrolith::model::stale_nan;
 use metrolith::proto::client::{BucketSpan, MetricFamily, MetricType};
@@ -60,7 +60,7 @@ async fn exemplars_of_new_series_may_come_apart_from_their_samples() {
     let dir = tempfile::tempdir().unwrap();
     let node = Served::start(dir.path()).await;
     let t = now_ms() - 60_000;
-    // As Prometheus sends them: in the same request, after all samples.
+    // Prometheus sends exemplars in the same request, after all samples.
     let alone = |job: &str| v1::TimeSeries {
         exemplars: vec![exemplar(job, 1.0, t)],
         ..series(&[("__name__", "hits"), ("job", job)], &[])
@@ -141,7 +141,7 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
     node.stop().await;
 }
 
-/// A histogram of two buckets beside each other, with the counts 3 and 1, and one in the zero bucket.
+/// A histogram with two adjacent buckets (counts 3 and 1) and one observation in the zero bucket.
 fn native(t: i64) -> v1::Histogram {
     v1::Histogram {
         count: Some(v1::histogram::Count::CountInt(5)),
@@ -231,7 +231,7 @@ async fn federation_in_messages_has_native_histograms_too() {
     assert_eq!((filled.schema, filled.zero_threshold, filled.sample_sum), (2, 0.01, 7.5));
     assert_eq!((filled.sample_count, filled.zero_count, &filled.positive_delta), (5, 1, &vec![3, -2]));
     assert_eq!(filled.positive_span, [BucketSpan { offset: -3, length: 2 }]);
-    assert_eq!(empty.positive_span, [BucketSpan::default()], "else it would be a classic one");
+    assert_eq!(empty.positive_span, [BucketSpan::default()], "without a span it would be a classic histogram");
     let up = &up.metric[0];
     assert!(up.untyped.as_ref().unwrap().value.is_nan());
     assert_eq!((up.label[0].name.as_str(), up.label[0].value.as_str()), ("a_b", "<c>"));
@@ -260,7 +260,7 @@ async fn read(node: &Served, request: &v1::ReadRequest) -> reqwest::Response {
     node.client.post(format!("{}/api/v1/read", node.url)).body(body).send().await.unwrap()
 }
 
-/// Splits a streamed answer into its messages, checking each frame.
+/// Splits a streamed response into messages, verifying each frame's checksum.
 fn frames(mut body: &[u8]) -> Vec<v1::ChunkedReadResponse> {
     let mut out = Vec::new();
     while !body.is_empty() {

@@ -1,4 +1,4 @@
-//! Late samples and history: which are stored, and the answers to their senders.
+//! Late samples and history: which are stored, and the responses to their writes.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use super::requests::{metric, series};
 use super::{Served, now_ms};
 
 const STORED: u16 = 204;
-/// Nodes that write years of history: a busy machine takes longer than requests may by default.
+/// Writing years of history on a busy machine can exceed the default timeout.
 const PATIENT: [(&str, &str); 1] = [("write.timeout", "2m")];
 
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
 
-/// A moment of the recent past, on a full second.
+/// Returns a recent timestamp, aligned to a second.
 fn recent() -> i64 {
     now_ms() / 1000 * 1000 - 60_000
 }
 
-/// Samples of one series, one a day, the newest `days` days old.
+/// Returns one series with a sample for each age in `days`.
 fn daily(name: &str, now: i64, days: std::ops::Range<i64>) -> Vec<TimeSeries> {
     let samples: Vec<(i64, f64)> = days.rev().map(|day| (now - day * DAY, day as f64)).collect();
     vec![metric(name, &samples)]
@@ -78,13 +78,13 @@ async fn old_samples_of_a_live_tenant_are_refused_wherever_they_hash_and_taken_w
     assert_eq!(count(&node, "live", "count(count_over_time(old[60d]))").await, "none");
     assert_eq!(node.write_as("wide", old).await.status, STORED);
     assert_eq!(count(&node, "wide", "count(count_over_time(old[60d]))").await, "100");
-    // History goes into the table there, too, and not into memory.
+    // With a wide window, too, history goes into the table rather than the heads.
     assert_eq!(node.write_as("wide", daily("years", now, 0..3000)).await.status, STORED);
     assert_eq!(count(&node, "wide", "count_over_time(years[10y])").await, "3000");
     let windows = node.get("/metrics").await.body;
     let flushes = windows.lines().find_map(|line| line.strip_prefix("metrolith_flushes_total ")).unwrap();
     assert!(flushes.parse::<u32>().unwrap() < 10, "{flushes} windows were flushed");
-    // Of eight years in one request a live tenant keeps the last hours.
+    // A live tenant accepts only the last hours of a request that spans years.
     let reply = node.write_as("live", daily("years", now, 0..1000)).await;
     assert_eq!((reply.status, reply.written().1[0]), (400, "1"), "{}", reply.body);
     node.stop().await;
@@ -104,7 +104,7 @@ async fn nothing_of_the_last_hour_is_late_but_what_is_out_of_order_without_a_win
         }
     }
     assert_eq!(count(&node, "strict", "sum(count_over_time(live[1h]))").await, "100");
-    // The newest once more, and one that is stored already: both are repeats.
+    // Resending the newest sample or an older stored one counts as a duplicate.
     for t in [now - 1000, now - 20_000] {
         assert_eq!(node.write_as("strict", of("a", t, 1.0)).await.status, STORED, "a repeat");
     }
@@ -196,14 +196,14 @@ async fn a_nodes_own_metrics_make_nobody_late_while_it_is_alone() {
     while node.get("/api/v1/query?query=up").await.body.contains("\"result\":[]") {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // As if this machine's clock was six hours ahead: senders are that much behind.
+    // Simulate a local clock that is six hours ahead of the senders.
     let there = |n: i64| recent() - 6 * HOUR + n * 1000;
     for n in 0..5 {
         let reply = node.write_as("anonymous", vec![metric("live", &[(there(n), n as f64)])]).await;
         assert_eq!(reply.written(), (STORED, ["1", "0", "0"]), "{}", reply.body);
     }
     assert_eq!(count(&node, "anonymous", "count_over_time(live[7h])").await, "5");
-    // Once somebody sends samples of the present, others are late.
+    // Once a client sends current samples, the older ones count as late.
     assert_eq!(node.write_as("anonymous", vec![metric("now", &[(now_ms(), 1.0)])]).await.status, STORED);
     assert_eq!(node.write_as("anonymous", vec![metric("live", &[(there(9), 9.0)])]).await.status, 400);
     node.stop().await;
@@ -225,7 +225,7 @@ async fn samples_that_left_the_heads_are_compared_with_those_that_come() {
         let repeated = node.write(one(now, 1.0)).await;
         assert_eq!((repeated.status, repeated.written().1[0]), (STORED, "1"), "{}", repeated.body);
     }
-    // Of a request that brings more the rest is stored.
+    // The other samples of a request with a conflict are stored.
     let more = vec![metric("flushed", &[(now - 1000, 3.0), (now, 2.0), (now + 1000, 4.0)])];
     let reply = node.write(more).await;
     assert_eq!((reply.status, reply.written().1[0]), (400, "2"), "{}", reply.body);
@@ -233,7 +233,7 @@ async fn samples_that_left_the_heads_are_compared_with_those_that_come() {
     let stored: serde_json::Value = serde_json::from_str(&stored).unwrap();
     let values = stored[0]["values"].as_array().unwrap().iter().map(|point| point[1].as_str().unwrap());
     assert_eq!(values.collect::<Vec<_>>(), ["3", "1", "4"]);
-    // History goes into the table at once.
+    // History goes directly into the table.
     for (t, value, status) in
         [(now, 1.0, 204), (now - 9 * DAY, 1.0, 204), (now - 9 * DAY, 2.0, 400), (now - 9 * DAY, 1.0, 204)]
     {

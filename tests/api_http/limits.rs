@@ -1,4 +1,4 @@
-//! Limits of tenants that people bring from Mimir: rates of writes, and what queries may read.
+//! Mimir-compatible tenant limits: write rates and query limits.
 
 use metrolith::config::Limits;
 
@@ -18,7 +18,7 @@ async fn writes_that_come_too_fast_are_refused_as_the_limits_say() {
         assert_eq!(node.write_as(tenant, vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
         let refused = node.write_as(tenant, vec![metric("second", &[(t, 1.0)])]).await;
         assert_eq!(refused.status, status, "{}", refused.body);
-        // One sample or request in 1,000 s: 1 % of it may come at once, the rest was owed after the first.
+        // The rate is one per 1,000 s with a burst of 1 % of that, so the first write leaves a debt of 990 s.
         let wait: u64 = refused.header("retry-after").parse().unwrap();
         assert!((980..=991).contains(&wait), "{wait}");
         assert!(refused.body.contains(setting), "{}", refused.body);
@@ -49,19 +49,19 @@ async fn queries_see_as_much_as_the_limits_allow() {
         node.ask_as(Some(tenant), "query_range", &parameters).await
     };
     let range = async |query: &str, start: i64| range_as("team", query, start).await;
-    // Both ways of asking, before and after the samples are in the table.
+    // Run range and instant queries, before and after a flush.
     for _ in 0..2 {
         let found = range("a", now - 60 * minute).await;
         assert_eq!((found.status, found.body.matches("\"1\"").count()), (200, 0), "{}", found.body);
         assert_eq!(found.body.matches("\"2\"").count(), 1);
         let steps = range("vector(7)", now - 60 * minute).await.body.matches("\"7\"").count();
-        assert_eq!(steps, 30, "steps that lie further back are left out");
+        assert_eq!(steps, 30, "steps beyond the lookback limit are omitted");
         assert_eq!(node.instant_as(Some("team"), "a or gone", old).await, "[]");
         let names = node.ask_as(Some("team"), "label/__name__/values", &[]).await.body;
         assert!(names.contains(r#"["a","b"]"#), "{names}");
         node.flush().await;
     }
-    assert_eq!(range("a", now - 121 * minute).await.status, 200, "only what is seen counts");
+    assert_eq!(range("a", now - 121 * minute).await.status, 200, "only the range within the lookback counts");
     let long = range_as("far", "a", now - 121 * minute).await;
     assert_eq!(long.status, 422);
     assert!(long.body.contains("query spans 2h1m, limits.max_total_query_length is 2h"), "{}", long.body);

@@ -1,4 +1,4 @@
-//! The HTTP API of a node, in process: what is written, what is refused, how it is read and worded.
+//! The HTTP API of an in-process node: writes, rejections, reads and error messages.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -28,14 +28,14 @@ use metrolith::telemetry;
 use reqwest::{Client, Response};
 use serde_json::Value;
 
-/// A node of this process, and a client of it.
+/// An in-process node and its client.
 struct Served {
     node: Node,
     url: String,
     client: Client,
 }
 
-/// What came back of a request.
+/// A fully read HTTP response.
 #[derive(Debug)]
 struct Reply {
     status: u16,
@@ -44,12 +44,12 @@ struct Reply {
 }
 
 impl Served {
-    /// A node with everything below `dir`; one that was there before resumes.
+    /// Starts a node with its data below `dir`, resuming from any existing data.
     async fn start(dir: &Path) -> Self {
         Self::start_with(dir, &[], &[]).await
     }
 
-    /// The same with settings (dotted key, text) and limits of single tenants.
+    /// Like `start`, with settings (dotted key and value) and per-tenant limits.
     async fn start_with(dir: &Path, settings: &[(&str, &str)], overrides: &[(&str, Limits)]) -> Self {
         let data = dir.join("data").display().to_string();
         let any = "127.0.0.1:0";
@@ -69,12 +69,12 @@ impl Served {
         self.node.stop().await.unwrap();
     }
 
-    /// Fetches a path as it stands.
+    /// Fetches `path` verbatim.
     async fn get(&self, path: &str) -> Reply {
         Reply::of(self.client.get(format!("{}{path}", self.url)).send().await.unwrap()).await
     }
 
-    /// Asks with parameters in the URL.
+    /// Sends a GET request to `/api/v1/<path>` with URL parameters.
     async fn ask(&self, path: &str, parameters: &[(&str, &str)]) -> Reply {
         self.ask_as(None, path, parameters).await
     }
@@ -87,7 +87,7 @@ impl Served {
         Reply::of(get.send().await.unwrap()).await
     }
 
-    /// Asks with parameters in a form.
+    /// Posts a form to `/api/v1/<path>`.
     async fn post_form(&self, path: &str, form: &[(&str, &str)]) -> Reply {
         Reply::of(self.client.post(format!("{}/api/v1/{path}", self.url)).form(form).send().await.unwrap()).await
     }
@@ -128,7 +128,7 @@ fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-/// Seconds as the API takes and gives them.
+/// Formats milliseconds as the API's decimal seconds.
 fn seconds(ms: i64) -> String {
     let text = format!("{}.{:03}", ms / 1000, ms % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

@@ -1,4 +1,4 @@
-//! What operators and tools ask of a node: its queries, its series, its settings.
+//! Status endpoints for operators and tools: active queries, series statistics and settings.
 
 use super::requests::{metric, series};
 use super::{Reply, Served, now_ms};
@@ -14,7 +14,7 @@ async fn an_active_query_is_listed_for_its_tenant_and_cancelled_by_id() {
     let dir = tempfile::tempdir().unwrap();
     let node = Served::start(dir.path()).await;
     assert_eq!(ask(&node, "status/active_queries").await, serde_json::json!([]));
-    // Takes minutes, and looks after each term whether it should stop.
+    // This query runs for minutes and checks for cancellation after each term.
     let query = vec!["vector(time())"; 50_000].join(" + ");
     let form = [("query", query.as_str()), ("start", "0"), ("end", "10000"), ("step", "1")];
     let post = node.client.post(format!("{}/api/v1/query_range", node.url)).form(&form);
@@ -79,7 +79,7 @@ async fn look_ups_stay_within_the_memory_of_a_query() {
         assert_eq!((reply.status, reply.json()["errorType"].as_str()), (422, Some("execution")), "{path}");
         assert!(reply.body.contains("query.max_bytes is 1048576"), "{}", reply.body);
     }
-    // What is held is given back.
+    // The failed look-ups have released their memory.
     assert_eq!(ask(&node, "labels").await, serde_json::json!(["__name__", "id"]));
     assert_eq!(node.ask("series", &[("match[]", &format!("wide{{id=\"{long}7\"}}"))]).await.status, 200);
     node.stop().await;
@@ -109,7 +109,7 @@ async fn statistics_name_what_there_is_most_of() {
         all["labelValueCountByLabelName"],
         serde_json::json!([{"name": "pod", "value": 12}, {"name": "__name__", "value": 2}])
     );
-    // Ten times five bytes and twice six; twelve times four and once three.
+    // Value bytes: 10 * 5 + 2 * 6 for `pod`, 12 * 4 + 3 for `__name__`.
     assert_eq!(
         all["memoryInBytesByLabelName"],
         serde_json::json!([{"name": "pod", "value": 62}, {"name": "__name__", "value": 51}])
@@ -193,7 +193,7 @@ async fn every_operation_of_the_openapi_document_is_served_with_an_answer_it_nam
             let described = &operation["responses"][reply.status.to_string()];
             let success = (200..300).contains(&reply.status);
             let named = described.is_object() || (!success && operation["responses"]["default"].is_object());
-            assert!(named, "{method} {path} answers {}, which the document does not name", reply.status);
+            assert!(named, "{method} {path} returns {}, which is not documented", reply.status);
         }
     }
     node.stop().await;

@@ -1,4 +1,4 @@
-//! What web pages of other origins may do: read, and change nothing.
+//! Cross-origin requests may read but not modify.
 
 use reqwest::Method;
 

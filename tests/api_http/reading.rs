@@ -1,25 +1,26 @@
-//! The reading side of the API: exact answers, and exact words for what is wrong.
+//! The read API: exact responses and error messages.
 
 use std::fmt::Write;
 
 use super::requests::{metric, series};
 use super::{Reply, Served};
 
-/// A node with a few series of the last minutes.
+/// A node with a few recent series.
 struct Data {
     node: Served,
     _dir: tempfile::TempDir,
-    /// The first sample, on a full ten seconds, milliseconds.
+    /// The time of the first sample in milliseconds, aligned to ten seconds.
     t: i64,
 }
 
 impl Data {
-    /// Four series: `up{job="a|b"}` at t and t+10 s, `odd` with a name of its own in UTF-8, `big` beyond plain decimals.
+    /// Writes four series: `up{job="a|b"}` at t and t+10 s, `odd` with a UTF-8 label name, and `big`, whose value needs
+    /// an exponent.
     async fn new() -> Self {
         Self::with(&[]).await
     }
 
-    /// The same with settings.
+    /// Like `new`, with settings.
     async fn with(settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let node = Served::start_with(dir.path(), settings, &[]).await;
@@ -33,7 +34,7 @@ impl Data {
         Self { node, _dir: dir, t }
     }
 
-    /// A text in which `@n` stands for n seconds after the first sample.
+    /// Replaces each `@n` with the time n seconds after the first sample.
     fn at(&self, text: &str) -> String {
         let mut out = String::new();
         let mut parts = text.split('@');
@@ -49,7 +50,7 @@ impl Data {
         out
     }
 
-    /// Asks for `path?parameters` (`a=1&b=2`, not encoded).
+    /// Requests `path?parameters` (`a=1&b=2`, not URL-encoded).
     async fn ask(&self, request: &str) -> Reply {
         let request = self.at(request);
         let (path, parameters) = request.split_once('?').unwrap_or((&request, ""));
@@ -57,14 +58,14 @@ impl Data {
         self.node.ask(path, &pairs).await
     }
 
-    /// Compares the whole body of a success.
+    /// Asserts the exact body of a successful response.
     async fn answers(&self, request: &str, data: &str) {
         let reply = self.ask(request).await;
         assert_eq!(reply.body, self.at(&format!(r#"{{"status":"success","data":{data}}}"#)), "{request}");
         assert_eq!((reply.status, reply.header("content-type")), (200, "application/json"), "{request}");
     }
 
-    /// Compares the whole body of an error.
+    /// Asserts the exact body of an error response.
     async fn refuses(&self, request: &str, status: u16, error_type: &str, error: &str) {
         let reply = self.ask(request).await;
         let body = serde_json::json!({"status": "error", "errorType": error_type, "error": error}).to_string();
@@ -99,17 +100,17 @@ async fn answers_have_the_shape_of_prometheus() {
             matrix(r#"{"metric":{"__name__":"up","job":"a"},"values":[[@0,"1"],[@10,"2"],[@20,"2"]]}"#),
         ),
         ("query_range?query=2&start=@0&end=@5&step=5s", matrix(r#"{"metric":{},"values":[[@0,"2"],[@5,"2"]]}"#)),
-        // What lies before the lookback is gone.
+        // Samples older than the lookback are not selected.
         ("query?query=up&time=@20&lookback_delta=10s", vector("")),
         ("query?query=count(up)&time=@20&lookback_delta=11", vector(r#"{"metric":{},"value":[@20,"2"]}"#)),
         ("query?query=count(up)&time=@20&lookback_delta=0&timeout=10s", vector(r#"{"metric":{},"value":[@20,"2"]}"#)),
         ("query?query=vector(1)&time=9e15", vector(r#"{"metric":{},"value":[2305843009213693.951,"1"]}"#)),
-        // Where Prometheus' times wrap around.
+        // Prometheus' timestamps overflow here.
         (
             "query?query=time()&time=0001-01-01T00:00:00Z",
             r#"{"resultType":"scalar","result":[-62135596800,"-62135596800"]}"#.into(),
         ),
-        // Numbers as Go writes and calculates them.
+        // Numbers are formatted and computed as in Go.
         (
             "query?query=count_values(\"v\", vector(29.8023223876953125))&time=@0",
             vector(r#"{"metric":{"v":"29.802322387695312"},"value":[@0,"1"]}"#),
@@ -294,7 +295,7 @@ async fn requests_may_come_in_every_form() {
         let reply = node.get(path).await;
         assert_eq!((reply.status, reply.body.as_str()), (404, "404 page not found\n"));
     }
-    // A base URL that ends in a slash makes two of them; the client follows.
+    // A base URL with a trailing slash produces a double slash; the client follows the redirect.
     let doubled =
         node.client.post(format!("{}//api/v1/query", node.url)).form(&[("query", "sum(up)"), ("time", &time)]);
     assert_eq!(Reply::of(doubled.send().await.unwrap()).await.body, expected);
@@ -337,7 +338,7 @@ async fn a_query_tells_what_it_cost_when_asked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
     let data = Data::with(&[("query.features", "promql-per-step-stats")]).await;
-    // Query, steps from 0, 10, …; samples used on each step; those no step before had used.
+    // Each row: the query, the samples used at steps 0, 10 and 20, and the samples first read at each step.
     let rows: [(&str, &[u64], &[u64]); 7] = [
         ("sum(up)", &[2, 2, 2], &[2, 2, 2]),
         ("up + up", &[4, 4, 4], &[4, 4, 4]),

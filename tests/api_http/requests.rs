@@ -1,4 +1,4 @@
-//! Remote-write requests of both versions, written with the generated types: an encoder that is not the node's decoder.
+//! Remote write requests of both versions, encoded with the generated types and so independent of the node's decoder.
 
 use metrolith::proto::{prometheus as v1, write_v2 as v2};
 use prost::Message;
@@ -6,10 +6,10 @@ use reqwest::RequestBuilder;
 
 use super::{Reply, Served};
 
-/// The `Content-Type` of 2.0.
+/// The `Content-Type` of remote write 2.0.
 pub(super) const V2: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
 
-/// A series of 1.0 with floats.
+/// Builds a remote write 1.0 series of floats.
 pub(super) fn series(labels: &[(&str, &str)], samples: &[(i64, f64)]) -> v1::TimeSeries {
     let label = |(n, v): &(&str, &str)| v1::Label { name: (*n).into(), value: (*v).into() };
     v1::TimeSeries {
@@ -32,7 +32,7 @@ pub(super) fn compress(bytes: &[u8]) -> Vec<u8> {
     snap::raw::Encoder::new().compress_vec(bytes).unwrap()
 }
 
-/// Builds a request of 2.0: symbols are interned as they come.
+/// Builds a remote write 2.0 request, interning symbols on first use.
 pub(super) struct Request2 {
     request: v2::Request,
 }
@@ -60,7 +60,7 @@ impl Request2 {
         self.push_raw(v2::TimeSeries { labels_refs, ..series });
     }
 
-    /// A series whose references stay as they are.
+    /// Adds a series without changing its symbol references.
     pub(super) fn push_raw(&mut self, series: v2::TimeSeries) {
         self.request.timeseries.push(series);
     }
@@ -94,7 +94,7 @@ impl Served {
 }
 
 impl Reply {
-    /// Status and the counts of what was stored: samples, histograms, exemplars.
+    /// Returns the status and the numbers of written samples, histograms and exemplars.
     pub(super) fn written(&self) -> (u16, [&str; 3]) {
         let count = |what: &str| self.header(&format!("X-Prometheus-Remote-Write-{what}-Written"));
         (self.status, [count("Samples"), count("Histograms"), count("Exemplars")])

@@ -1,4 +1,4 @@
-//! What a tenant learns about others: nothing, unless it is that of the operators.
+//! Tenant isolation in self-monitoring: only the operators' tenant sees other tenants.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::requests::metric;
 use crate::{Reply, Served, now_ms};
 
-/// A node that watches itself, often, and has samples of two tenants; refused ones of a third.
+/// Starts a node that monitors itself every second, with stored samples of two tenants and rejected ones of a third.
 async fn watched(dir: &Path, owner: &[(&str, &str)]) -> Served {
     let often = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
     let node = Served::start_with(dir, &[&often[..], owner].concat(), &[]).await;
@@ -23,7 +23,7 @@ async fn self_metrics(node: &Served, tenant: &str) -> Reply {
     node.ask_as(Some(tenant), "status/self_metrics", &pattern).await
 }
 
-/// The tenants that the node's metrics name to `asking`, once they are stored.
+/// Waits until the node's metrics stored for `viewer` mention the tenant `expected`.
 async fn stored_names(node: &Served, asking: &str, expected: &str) {
     let query = "count by (tenant) (metrolith_written_samples_total)";
     let mut found = String::new();
@@ -41,7 +41,7 @@ async fn stored_names(node: &Served, asking: &str, expected: &str) {
 async fn a_tenant_is_told_nothing_about_others() {
     let dir = tempfile::tempdir().unwrap();
     let node = watched(dir.path(), &[]).await;
-    // Its own metrics are its first samples, counted in the next ones.
+    // The tenant's first samples are the node's own metrics; the next collection counts them.
     stored_names(&node, "anonymous", "anonymous").await;
     let stored = node.instant_as(None, "{tenant=~\"customer|victim|made-up\"}", now_ms()).await;
     assert!(!stored.contains("customer") && !stored.contains("victim"), "{stored}");

@@ -1,4 +1,4 @@
-//! Remote write: what is stored and stays, what is refused and how that is said.
+//! Remote write: durability, rejections and their messages.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::{Served, now_ms, seconds};
 
 const STORED: u16 = 204;
 
-/// A moment of the recent past, on a full ten seconds, with room for what is late and for what follows.
+/// Returns a recent timestamp aligned to ten seconds, leaving time for both earlier and later samples.
 fn recent() -> i64 {
     now_ms() / 10_000 * 10_000 - 600_000
 }
@@ -108,7 +108,7 @@ async fn write_version_2(node: &Served, t: i64) {
     assert_eq!(reply.written(), (STORED, ["2", "2", "1"]), "{}", reply.body);
 }
 
-/// Everything that was written, as it must be answered wherever it lies.
+/// Checks that all written data is returned, whether it is in heads or in blocks.
 async fn check_everything(node: &Served, t: i64) {
     let (at, later) = (seconds(t), seconds(t + 10_000));
     let sample =
@@ -186,7 +186,7 @@ async fn what_is_acknowledged_is_read_at_once_after_a_flush_and_after_a_restart(
     node.stop().await;
     let node = Served::start(dir.path()).await;
     check_everything(&node, t).await;
-    // The window of these is in the table already: a late generation of it, in which the sample committed first wins.
+    // This window is already flushed, so these fall into a late generation; the sample committed first wins.
     for value in [1.0, 9.0] {
         let repeated = series(&[("__name__", "one"), ("job", "a")], &[(t, value)]);
         node.write(vec![repeated]).await;
@@ -244,7 +244,7 @@ async fn what_is_no_write_request_is_refused_as_a_whole() {
     let inflated = [&[0xff, 0xff, 0x03][..], &[0; 10]].concat();
     for (what, bytes, words) in [
         ("no snappy", b"\xff\xff\xff\xff\xff\xff not snappy".to_vec(), "snappy"),
-        ("a declared length that cannot be", inflated, "declare"),
+        ("an impossible declared length", inflated, "declare"),
         ("no protobuf", compress(b"\x0a\xff\xff\xff\xff\x0f"), "decode write request"),
         ("a long body", vec![0; (64 << 10) + 1], "write.max_body_bytes (65536)"),
         ("a body that grows too long", compress(&vec![0; 65 << 10]), "the limit is 65536"),
@@ -254,7 +254,7 @@ async fn what_is_no_write_request_is_refused_as_a_whole() {
         assert!(reply.body.contains(words), "{what}: {}", reply.body);
     }
     assert_eq!(node.instant(r#"{__name__=~".+"}"#, now_ms()).await, "[]");
-    // The other paths of writers.
+    // The alternative write endpoints also work.
     for path in ["push", "receive"] {
         let post = node.client.post(format!("{}/api/v1/{path}", node.url)).body(good.clone());
         assert_eq!(post.send().await.unwrap().status(), STORED, "{path}");
@@ -289,7 +289,7 @@ async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
         (metric("late", &[(too_old, 1.0)]), "sample_too_old", "is older than 4h behind the tenant's newest"),
         (metric("old", &[(t, 2.0)]), "new_value_for_timestamp", "another value is stored for this timestamp of old"),
     ] {
-        // The good sample comes after the bad one: nothing stops at the first fault.
+        // The good sample follows the bad one: processing must continue after a rejection.
         let name = format!("good_{reason}");
         let reply = node.write(vec![bad, metric(&name, &[(t, 7.0)])]).await;
         assert_eq!(reply.written(), (400, ["1", "0", "0"]), "{reason}: {}", reply.body);
@@ -316,7 +316,7 @@ async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
     node.stop().await;
 }
 
-/// A histogram whose buckets are not its count, a label that refers to no symbol, and a good series.
+/// Sends a histogram with inconsistent buckets, a label with an invalid symbol reference, and a valid series.
 async fn bad_series_of_version_2_are_named(node: &Served, t: i64) {
     let of = |h: v2::Histogram| v2::TimeSeries { histograms: vec![h], ..v2::TimeSeries::default() };
     let sample = v2::Sample { value: 1.0, timestamp: t, start_timestamp: 0 };
@@ -354,7 +354,7 @@ async fn tenants_see_only_their_own_and_their_limits_are_exact() {
         assert_eq!(node.write_as(bad, vec![metric("m", &[(t, 1.0)])]).await.status, 400, "{bad:?}");
     }
 
-    // 25 series in five requests at once: ten are let in, wherever they hash to.
+    // Of 25 series in five concurrent requests exactly ten are admitted, whichever shards they hash to.
     let names: Vec<String> = (0..25).map(|i| i.to_string()).collect();
     let requests = names.chunks(5).map(|part| {
         let series = part.iter().map(|n| series(&[("__name__", "s"), ("n", n)], &[(t, 1.0)])).collect();
@@ -378,7 +378,7 @@ async fn tenants_see_only_their_own_and_their_limits_are_exact() {
     }
     assert_eq!(stored, 10);
     assert!(node.instant_as(Some("limited"), "count(s)", t).await.contains(r#""10"]"#));
-    // Series that are there may go on.
+    // Existing series still accept samples.
     let known: serde_json::Value = serde_json::from_str(&node.instant_as(Some("limited"), "s", t).await).unwrap();
     let known = known[0]["metric"]["n"].as_str().unwrap();
     let more = vec![series(&[("__name__", "s"), ("n", known)], &[(t + 1000, 2.0)])];

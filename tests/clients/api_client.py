@@ -1,6 +1,6 @@
-"""api_client.py URL METRIC START END: asks a server through prometheus-api-client; START and END are Unix seconds.
+"""api_client.py URL METRIC START END: queries a server with prometheus-api-client; START and END are Unix seconds.
 
-Prints what each call gave as one JSON object.
+Prints the result of each call as one JSON object.
 """
 
 import json

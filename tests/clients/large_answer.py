@@ -1,6 +1,6 @@
-"""large_answer.py URL: fetches an answer of the API with requests, which asks for compression.
+"""large_answer.py URL: fetches an API response with requests, which accepts compression.
 
-Prints its encoding, the bytes of its text and the number of its series as one JSON object.
+Prints its encoding, uncompressed size in bytes and number of series as one JSON object.
 """
 
 import json

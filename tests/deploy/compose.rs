@@ -1,10 +1,10 @@
-//! The compose file: three nodes that are one cluster, and what surrounds them.
+//! The compose file: a three-node cluster and its supporting services.
 
 use serde_json::{Map, Value};
 
 use super::*;
 
-/// Keys of a service, of which a misspelt one would be refused by compose.
+/// The allowed keys of a service; compose would reject a misspelt one.
 const KEYS: [&str; 18] = [
     "image",
     "build",
@@ -30,7 +30,7 @@ fn file() -> Value {
     yaml("compose/compose.yaml").remove(0)
 }
 
-/// The services, with what they take over from others.
+/// Returns the services with YAML merge keys resolved.
 fn services() -> Map<String, Value> {
     let mut services = at(&file(), "/services").as_object().unwrap().clone();
     for service in services.values_mut() {
@@ -81,7 +81,7 @@ fn services_name_only_what_exists() {
             }
         }
         for port in service.get("ports").map(|_| strings(service, "/ports")).unwrap_or_default() {
-            assert!(port.starts_with("127.0.0.1:"), "{name}: {port} is open to others, nothing here asks who they are");
+            assert!(port.starts_with("127.0.0.1:"), "{name}: {port} is exposed without authentication");
         }
         for argument in service.get("command").map(|_| strings(service, "/command")).unwrap_or_default() {
             if let Some((_, file)) = argument.split_once("config.file=") {
@@ -101,7 +101,7 @@ fn three_nodes_are_one_cluster_each_with_its_own_volume() {
     let mut volumes = std::collections::BTreeSet::new();
     for ((name, node), config) in nodes.iter().zip(&configs) {
         assert_eq!((name.as_str(), string(node, "/hostname")), (config.node_name.as_str(), config.node_name.as_str()));
-        assert!(config.grpc_advertise.starts_with(&format!("{name}:")), "others find it by the service's name");
+        assert!(config.grpc_advertise.starts_with(&format!("{name}:")), "it advertises its service name");
         let arguments = strings(node, "/command");
         let file = &arguments[arguments.iter().position(|a| a == "--config").unwrap() + 1];
         assert!(mounts(node).contains(&("./metrolith.yaml".to_owned(), file.clone())));

@@ -1,4 +1,4 @@
-//! Real nodes that are all given one list, as the deployments give it: they become one cluster, and never a second one.
+//! Real nodes that share one `join` list, as in the deployments, bootstrap exactly one cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,10 +12,10 @@ use support::{free_port, until};
 
 use super::*;
 
-/// Debug builds on a busy machine.
+/// Allows for debug builds on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Nodes by number, with the same list and bucket.
+/// Nodes by number, with the same `join` list and bucket.
 struct Nodes {
     dir: tempfile::TempDir,
     ports: Vec<(u16, u16)>,
@@ -33,7 +33,7 @@ impl Nodes {
         self.running[n] = Some(self.run(n, &self.home(n), http, grpc));
     }
 
-    /// What node `n` would be in a directory of its own, listening elsewhere.
+    /// Starts a second node with the name and advertised address of node `n`, but its own directory and ports.
     fn twin(&self, n: usize) -> Program {
         self.run(n, &self.dir.path().join("twin"), free_port(), free_port())
     }
@@ -48,7 +48,7 @@ impl Nodes {
         command.args(["--grpc", &format!("127.0.0.1:{grpc}"), "--grpc-advertise", &list[n]]);
         command.args(["--http", &format!("127.0.0.1:{http}"), "--node-name", &name]);
         command.args(["--bucket", &bucket, "--shards", "2", "--enable-admin-api", "true"]);
-        // So that there is something written to count.
+        // Self-monitoring produces writes for the metrics to count.
         command.args(["--self-monitoring-interval", "1s", "--replace-after", "1h"]);
         Program::start("metrolith", dir, command)
     }
@@ -74,13 +74,13 @@ impl Nodes {
         self.running[n].as_mut().unwrap().ready(&url, PATIENCE).await;
     }
 
-    /// Waits until the node's log says something.
+    /// Waits until the node's log contains `needle`.
     async fn says(&self, n: usize, what: &str) {
         let log = self.home(n).join("metrolith.log");
         until(what, PATIENCE, || async { read(&log).contains(what).then_some(()) }).await;
     }
 
-    /// What a node knows of its cluster.
+    /// Returns the cluster status that a node reports.
     async fn status(&self, n: usize) -> Value {
         let (status, text) = self.api(n).get("/api/v1/cluster").await.unwrap();
         assert_eq!(status, 200, "{text}");
@@ -96,12 +96,12 @@ fn names(status: &Value) -> BTreeSet<String> {
     list(status, "/nodes").iter().map(|node| string(node, "/name").to_owned()).collect()
 }
 
-/// Waits until node `n` knows every group to have a replica on these nodes and on no other, and a leader. What a leader alone
-/// knows is lost with it.
+/// Waits until node `n` reports that every group has a leader and replicas on exactly these nodes. State that only a
+/// leader has would be lost with it.
 async fn rests_on(nodes: &Nodes, n: usize, expected: [&str; 3]) {
     until("the groups to have their replicas", PATIENCE, || async {
         let status = nodes.status(n).await;
-        // Ids are given in the order in which nodes come, which is nobody's promise.
+        // Ids are assigned in join order, which is not deterministic.
         let name = |id: &Value| list(&status, "/nodes").iter().find(|node| node["id"] == *id)?["name"].as_str();
         let rests = |group: &Value| {
             let members = group["members"].as_array().into_iter().flatten();
@@ -112,7 +112,7 @@ async fn rests_on(nodes: &Nodes, n: usize, expected: [&str; 3]) {
     .await;
 }
 
-/// Waits until a node knows these nodes.
+/// Waits until node `n` lists exactly these nodes.
 async fn knows(nodes: &Nodes, n: usize, expected: &[&str]) -> Value {
     let expected: BTreeSet<String> = expected.iter().map(|e| (*e).to_owned()).collect();
     until("the node to know the others", PATIENCE, || async {
@@ -128,7 +128,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     nodes.start(0);
     nodes.start(1);
     nodes.says(0, "before creating the cluster").await;
-    assert!(!nodes.home(0).join("data/raft").exists(), "one of the list has not spoken: there is no cluster yet");
+    assert!(!nodes.home(0).join("data/raft").exists(), "bootstrapped before all listed nodes responded");
     nodes.start(2);
     for n in 0..3 {
         nodes.ready(n).await;
@@ -147,7 +147,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     });
     monitoring::assert_has_metrics(&page.await);
 
-    // A second node with the name and address of one that runs takes nothing from it.
+    // A second node with the name and address of a running one does not replace it.
     let twin = nodes.twin(1);
     let log = nodes.dir.path().join("twin/metrolith.log");
     until("the twin to be refused", PATIENCE, || async {
@@ -157,7 +157,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     drop(twin);
     knows(&nodes, 0, &["n0", "n1", "n2"]).await;
 
-    // Everything is away, and the first node comes back without its disk: it hears nobody and waits.
+    // All nodes stop, and the first restarts with an empty disk. It reaches no peer and must wait.
     for n in 0..3 {
         rests_on(&nodes, n, ["n0", "n1", "n2"]).await;
     }
@@ -168,8 +168,8 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     std::fs::remove_file(nodes.home(0).join("metrolith.log")).unwrap();
     nodes.start(0);
     nodes.says(0, "cannot join yet").await;
-    assert!(!nodes.home(0).join("data/raft").exists(), "it has begun a cluster of its own");
-    // The others are of a cluster and do not ask: they let it in, as another node in the place of the one it was.
+    assert!(!nodes.home(0).join("data/raft").exists(), "it bootstrapped a second cluster");
+    // The others are already members and restart without joining. They admit it as a replacement for its old identity.
     nodes.start(1);
     nodes.start(2);
     for n in 0..3 {
@@ -178,7 +178,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     let now = knows(&nodes, 0, &["n0-lost-1", "n1", "n2", "n0"]).await;
     assert_eq!(string(&now, "/cluster"), first, "the same cluster");
     let lost = list(&now, "/nodes").iter().find(|node| string(node, "/name") == "n0-lost-1").unwrap();
-    assert!(lost["replicas"] == 0 && lost["votesInMeta"] == false, "ready, yet the old node is counted on: {lost}");
+    assert!(lost["replicas"] == 0 && lost["votesInMeta"] == false, "ready, but the old node has replicas: {lost}");
     rests_on(&nodes, 0, ["n0", "n1", "n2"]).await;
     let form = [("content-type", "application/x-www-form-urlencoded")];
     let removed = || async {

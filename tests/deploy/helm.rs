@@ -1,4 +1,4 @@
-//! The chart: what it makes by default is what `deploy/kubernetes` has, and its settings are those of the program.
+//! The Helm chart: its default output equals `deploy/kubernetes`, and its settings are valid.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
@@ -27,7 +27,7 @@ fn key(object: &Value) -> (String, String) {
     (string(object, "/kind").to_owned(), string(object, "/metadata/name").to_owned())
 }
 
-/// What the pods of a release are told.
+/// Returns the configuration of a release's pods.
 fn config(objects: &BTreeMap<(String, String), Value>) -> Config {
     let map = &objects[&("ConfigMap".to_owned(), "metrolith".to_owned())];
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -41,7 +41,7 @@ fn the_chart_makes_what_the_manifests_have() {
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     let files = strings(&kustomization, "/resources");
     let manifests: Vec<Value> = files.iter().flat_map(|file| yaml(&format!("kubernetes/{file}"))).collect();
-    assert_eq!(made.len(), manifests.len() + 1, "and the configuration");
+    assert_eq!(made.len(), manifests.len() + 1, "the manifests plus the ConfigMap");
     for manifest in manifests {
         let mut object = made[&key(&manifest)].clone();
         let annotations = object.pointer_mut("/spec/template/metadata/annotations");

@@ -1,10 +1,10 @@
-//! The Dockerfile against the repository: what it copies exists, what it runs is what is built.
+//! The Dockerfile: the files it copies exist, and it runs the binary it builds.
 
 use metrolith::config::docs;
 
 use super::*;
 
-/// Instructions with their arguments; a line that goes on is one.
+/// Returns the instructions and their arguments, with continuation lines joined.
 fn instructions() -> Vec<(String, String)> {
     let text = text("Dockerfile").replace("\\\n", " ");
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -24,7 +24,7 @@ fn one(word: &str) -> String {
 }
 
 fn words(json: &str) -> Vec<String> {
-    serde_json::from_str(json).unwrap_or_else(|e| panic!("{json}: {e}: a shell that is not there would run it"))
+    serde_json::from_str(json).unwrap_or_else(|e| panic!("{json}: {e}: use the exec form, the image has no shell"))
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn images_are_pinned_and_the_compiler_is_new_enough() {
     }
     let manifest = include_str!("../../Cargo.toml");
     let least = manifest.lines().find_map(|l| l.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
-    assert!(all("ARG")[0].contains(&format!("/rust:{least}.")), "Cargo.toml asks for {least}");
+    assert!(all("ARG")[0].contains(&format!("/rust:{least}.")), "Cargo.toml requires {least}");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn everything_that_is_compiled_is_in_the_context() {
             copied.push(source.to_owned());
         }
     }
-    // Cargo reads no manifest whose benches or members are missing.
+    // Cargo rejects a manifest whose benches or workspace members are missing.
     for needed in ["Cargo.toml", "Cargo.lock", "build.rs", "proto", "benches", "chaos", "src"] {
         assert!(copied.iter().any(|c| c == needed), "{needed} is not copied");
     }
@@ -78,7 +78,7 @@ fn the_image_runs_the_binary_as_nobody_special() {
     assert_eq!(config.data_dir.to_str(), Some(DATA));
     let health = one("HEALTHCHECK");
     let command = words(health.split_once("CMD ").unwrap().1);
-    assert_eq!(command, ["/usr/local/bin/metrolith", "query", "vector(1)"], "which asks port {}", PORTS[0]);
+    assert_eq!(command, ["/usr/local/bin/metrolith", "query", "vector(1)"], "it queries port {}", PORTS[0]);
     let default = docs::flags().into_iter().find(|(key, ..)| key == "http").unwrap().2;
     assert!(default.contains(&format!("127.0.0.1:{}", PORTS[0])), "{default}");
 }

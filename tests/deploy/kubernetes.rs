@@ -1,4 +1,4 @@
-//! The manifests: selectors, ports, probes, and that the pods together are one cluster.
+//! The Kubernetes manifests: selectors, ports, probes, and that the pods form one cluster.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Longest that SIGTERM takes, seconds (docs/operations.md).
+/// The maximum shutdown time after SIGTERM, in seconds (docs/operations.md).
 const STOP: u64 = 30;
 
-/// Kinds that exist here, the API they belong to, and what each must have.
+/// The kinds in use, with their API versions and required fields.
 const KINDS: [(&str, &str, &[&str]); 4] = [
     ("Service", "v1", &["/spec/selector", "/spec/ports"]),
     (
@@ -23,7 +23,7 @@ const KINDS: [(&str, &str, &[&str]); 4] = [
     ("NetworkPolicy", "networking.k8s.io/v1", &["/spec/podSelector", "/spec/policyTypes"]),
 ];
 
-/// All manifests by kind and name; each is checked for what its kind needs.
+/// Returns all manifests by kind and name, checking their required fields.
 fn manifests() -> BTreeMap<(String, String), Value> {
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     let mut found = BTreeMap::new();
@@ -67,7 +67,7 @@ fn container(set: &Value) -> &Value {
     &containers[0]
 }
 
-/// What the pod of a number runs with, in a zone.
+/// Returns the configuration of the pod with this ordinal and zone.
 fn pod(set: &Value, number: u64, zone: &str) -> Config {
     let name = format!("{}-{number}", string(set, "/metadata/name"));
     let mut env = BTreeMap::new();
@@ -140,8 +140,8 @@ fn the_pods_are_one_cluster_and_another_pod_joins_it() {
         assert_eq!((host, port), (format!("{}.{service}", node.node_name).as_str(), "9095"));
     }
     let added = pod(&set, replicas, "b");
-    assert!(added.join == nodes[0].join && !added.join.contains(&added.grpc_advertise), "it makes none itself");
-    assert_eq!((added.zone.as_str(), pod(&set, 0, "").zone.as_str()), ("b", ""), "a machine without a zone is one too");
+    assert!(added.join == nodes[0].join && !added.join.contains(&added.grpc_advertise), "it must only join");
+    assert_eq!((added.zone.as_str(), pod(&set, 0, "").zone.as_str()), ("b", ""), "the zone may be empty");
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn probes_ask_for_pages_of_the_server_and_a_stop_has_its_time() {
     }
     let number = |pointer: &str| at(container, pointer).as_u64().unwrap();
     let patience = number("/startupProbe/periodSeconds") * number("/startupProbe/failureThreshold");
-    assert!(patience >= 600, "a node that waits for its cluster is not ill: {patience} s");
+    assert!(patience >= 600, "the startup probe must allow for waiting to join: {patience} s");
     let grace = at(&set, "/spec/template/spec/terminationGracePeriodSeconds").as_u64().unwrap();
     assert!(grace >= number("/lifecycle/preStop/sleep/seconds") + STOP + 10, "{grace} s");
 }
@@ -238,7 +238,7 @@ fn memory_and_disk_suffice_for_what_the_settings_allow() {
     assert!(disk >= 2 * bounded_disk(&node), "{disk} bytes of disk");
 }
 
-/// A size as Kubernetes writes it, bytes.
+/// A Kubernetes quantity, in bytes.
 struct Quantity(u64);
 
 impl std::str::FromStr for Quantity {

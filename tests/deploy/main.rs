@@ -1,4 +1,4 @@
-//! What `deploy/` holds is what the program understands: flags, ports, paths, users and metrics are those of the code.
+//! Checks `deploy/` against the program: flags, ports, paths, users and metrics.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -17,9 +17,9 @@ use std::path::PathBuf;
 use metrolith::config::{Config, docs};
 use serde_json::Value;
 
-/// Where HTTP is served, and gRPC.
+/// The HTTP and gRPC ports.
 const PORTS: [u64; 2] = [9009, 9095];
-/// Owner of the data in a container.
+/// The user id that owns the data in a container.
 const USER: u64 = 65532;
 const DATA: &str = "/var/lib/metrolith";
 
@@ -39,24 +39,27 @@ fn yaml(name: &str) -> Vec<Value> {
     documents.map(|part| serde_saphyr::from_str(part).unwrap_or_else(|e| panic!("deploy/{name}: {e}"))).collect()
 }
 
-/// A value of a document by its JSON pointer; says what is missing.
+/// Returns the value at a JSON pointer; panics with the pointer if it is missing.
 fn at<'a>(value: &'a Value, pointer: &str) -> &'a Value {
     value.pointer(pointer).unwrap_or_else(|| panic!("{pointer} is missing in {value:#}"))
 }
 
 fn string<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    at(value, pointer).as_str().unwrap_or_else(|| panic!("{pointer} is no text in {value:#}"))
+    at(value, pointer).as_str().unwrap_or_else(|| panic!("{pointer} is not a string in {value:#}"))
 }
 
 fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
-    at(value, pointer).as_array().unwrap_or_else(|| panic!("{pointer} is no list in {value:#}"))
+    at(value, pointer).as_array().unwrap_or_else(|| panic!("{pointer} is not a list in {value:#}"))
 }
 
 fn strings(value: &Value, pointer: &str) -> Vec<String> {
-    list(value, pointer).iter().map(|v| v.as_str().unwrap_or_else(|| panic!("{v} is no text")).to_owned()).collect()
+    list(value, pointer)
+        .iter()
+        .map(|v| v.as_str().unwrap_or_else(|| panic!("{v} is not a string")).to_owned())
+        .collect()
 }
 
-/// What a node makes of `serve` and these arguments; a flag nobody knows, or a value out of its bound, fails.
+/// Loads the configuration for a `serve` command line. Panics on an unknown flag or an invalid value.
 fn configured(arguments: &[String], file: Option<&str>) -> Config {
     let (command, arguments) = arguments.split_first().unwrap();
     assert_eq!(command, "serve");
@@ -64,7 +67,7 @@ fn configured(arguments: &[String], file: Option<&str>) -> Config {
     let (mut flags, mut named) = (Vec::new(), false);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        let flag = argument.strip_prefix("--").unwrap_or_else(|| panic!("{argument:?} is no flag"));
+        let flag = argument.strip_prefix("--").unwrap_or_else(|| panic!("{argument:?} is not a flag"));
         let (flag, value) = match flag.split_once('=') {
             Some((flag, value)) => (flag, value),
             None => (flag, rest.next().unwrap_or_else(|| panic!("--{flag} has no value")).as_str()),
@@ -82,11 +85,11 @@ fn configured(arguments: &[String], file: Option<&str>) -> Config {
     loaded.config
 }
 
-/// What nodes that make a cluster together must agree in, and what each says of itself.
+/// Asserts that the nodes share their cluster settings and have distinct identities.
 fn assert_one_cluster(nodes: &[Config]) {
     let join: Vec<&str> = nodes[0].join.split(',').collect();
     for (node, listed) in nodes.iter().zip(&join) {
-        assert_eq!(node.join, nodes[0].join, "only nodes with the same list make a cluster");
+        assert_eq!(node.join, nodes[0].join, "only nodes with the same list form a cluster");
         assert_eq!(node.grpc_advertise, *listed, "a node finds itself in the list by its advertised address");
         assert_eq!((&node.bucket, node.data_dir.to_str()), (&nodes[0].bucket, Some(DATA)));
         assert!(node.bucket.starts_with("s3://"), "{}", node.bucket);
@@ -100,29 +103,29 @@ fn assert_one_cluster(nodes: &[Config]) {
     assert_eq!(names.len(), nodes.len(), "a cluster refuses a second node of the same name");
 }
 
-/// An image is of one version for ever.
+/// Asserts that an image is pinned to a version.
 fn assert_pinned(image: &str) {
     let (name, tag) = image.rsplit_once(':').unwrap_or_else(|| panic!("{image} has no tag"));
     assert!(!name.is_empty() && !tag.contains('/') && tag != "latest", "{image}");
-    // Distroless has no tags of versions: that of the user says at least which variant.
+    // Distroless has no version tags; its user tag at least selects the variant.
     assert!(tag.starts_with(|c: char| c.is_ascii_digit()) || tag.len() > 4, "{image}");
     assert!(name.ends_with("/cc-debian12") || tag.contains(|c: char| c.is_ascii_digit()), "{image}");
 }
 
-/// The server has this path.
+/// Asserts that the server has a route for `path`.
 fn assert_is_route(path: &str) {
     let routes = include_str!("../../src/api/http/mod.rs");
     assert!(routes.contains(&format!(".route({path:?}, ")), "the server has no {path}");
 }
 
-/// Memory a node may come to take, bytes: its bounded parts.
+/// Returns the sum of a node's memory limits, in bytes.
 fn bounded_memory(config: &Config) -> u64 {
     let Config { head, query, store, write, .. } = config;
     let caches = store.cache_memory_bytes.0 + query.results_cache_bytes.0;
     head.max_memory_bytes.0 + query.max_total_bytes.0 + caches + write.max_inflight_bytes.0
 }
 
-/// Disk a node may come to take, bytes: cached blocks, history that waits, the log before and while it is cut.
+/// Returns a node's maximum disk usage in bytes: block cache, flush backlog, and the log before and during truncation.
 fn bounded_disk(config: &Config) -> u64 {
     config.store.cache_disk_bytes.0 + config.flush.max_backlog_bytes.0 + 4 * config.raft.snapshot_log_bytes.0
 }

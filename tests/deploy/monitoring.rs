@@ -1,4 +1,4 @@
-//! Prometheus, Alertmanager and Grafana: files that their own programs accept, and metrics that nodes have.
+//! The Prometheus, Alertmanager and Grafana files are valid and use only metrics that nodes export.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use super::*;
 
-/// Metrics of the other programs, and of scraping.
+/// Metrics that come from scraping or other programs, not from nodes.
 const OTHERS: [&str; 1] = ["up"];
-/// Ends of names that a histogram or a counter is asked by.
+/// The suffixes of a histogram's series.
 const PARTS: [&str; 3] = ["_bucket", "_count", "_sum"];
 
 /// Alerts that the nodes evaluate, and those that only Prometheus can.
@@ -20,7 +20,7 @@ fn dashboard() -> Value {
     serde_json::from_str(&text("compose/grafana/provisioning/dashboards/metrolith.json")).unwrap()
 }
 
-/// Every expression that an alert or a panel asks.
+/// Returns the expressions of all alerts and panels.
 fn expressions() -> Vec<String> {
     let mut found = Vec::new();
     for alerts in ALERTS.map(|file| yaml(file).remove(0)) {
@@ -29,7 +29,7 @@ fn expressions() -> Vec<String> {
     }
     for panel in list(&dashboard(), "/panels") {
         let targets = list(panel, "/targets").iter();
-        // Grafana writes a duration there.
+        // Grafana substitutes a duration for this variable.
         found.extend(targets.map(|target| string(target, "/expr").replace("$__rate_interval", "1m")));
     }
     found
@@ -107,7 +107,7 @@ fn every_route_of_the_alertmanager_has_a_receiver() {
     let config = yaml("compose/alertmanager.yml").remove(0);
     let known: Vec<&str> = list(&config, "/receivers").iter().map(|r| string(r, "/name")).collect();
     assert!(known.contains(&string(&config, "/route/receiver")));
-    // Nothing fetches amtool.
+    // `scripts/tools.sh` does not install amtool, so it is optional.
     let found =
         std::env::split_paths(&std::env::var_os("PATH").unwrap()).map(|d| d.join("amtool")).find(|f| f.is_file());
     if let Some(amtool) = found {

@@ -1,4 +1,4 @@
-//! The units: flags of their environment files, and what systemd itself says of them.
+//! The systemd unit: its flags and configuration files, and the findings of `systemd-analyze`.
 
 use std::process::Command;
 
@@ -58,7 +58,7 @@ fn settings_that_are_commented_out_exist() {
             settings,
             "{file}"
         );
-        // Sentences begin with a blank.
+        // Prose comments have exactly one space after the `#`.
         let all = text.lines().map(|line| {
             line.strip_prefix('#').filter(|rest| !rest.starts_with(' ') || rest.starts_with("  ")).unwrap_or(line)
         });
@@ -85,7 +85,7 @@ fn systemd_understands_the_unit_and_finds_little_exposed() {
     let Some(analyze) = systemd_analyze() else { return };
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("metrolith.service");
-    // It wants to see the program.
+    // `systemd-analyze verify` requires the executable to exist.
     let text = text("systemd/metrolith.service")
         .replace("ExecStart=metrolith", concat!("ExecStart=", env!("CARGO_BIN_EXE_metrolith")));
     std::fs::write(&unit, text).unwrap();
@@ -100,7 +100,7 @@ fn systemd_understands_the_unit_and_finds_little_exposed() {
     }
 }
 
-/// Only machines that run systemd have it, and nothing fetches it.
+/// Finds `systemd-analyze`, which exists only on systemd machines; `scripts/tools.sh` does not install it.
 fn systemd_analyze() -> Option<std::path::PathBuf> {
     let found =
         std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join("systemd-analyze")).find(|f| f.is_file());

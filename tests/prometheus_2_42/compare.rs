@@ -1,7 +1,7 @@
-//! How two answers to one question compare.
+//! Compares the two servers' responses to one query.
 //!
-//! *Invariants:* what is not said to differ is equal: type of the result, series, times, values; of refusals status,
-//! type and words. What is said to differ and does not is reported too.
+//! *Invariants:* unless a difference is declared, results match in type, series, times and values, and errors in
+//! status, type and message. A declared difference that does not occur is also reported.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +10,19 @@ use serde_json::Value;
 use super::questions::{Mark, Ways};
 use crate::support::http::Refusal;
 
-/// What a server said.
+/// The `data` of a response, or its error.
 pub type Answer = Result<Value, Refusal>;
 
-/// A way of asking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Way {
-    /// At an instant.
     Instant,
-    /// Over a range.
     Range,
 }
 
-/// What 2.42 leaves out where it refuses a query over a range.
+/// The prefix that 2.42 omits when it rejects a range query.
 const NAMED: &str = "invalid parameter \"query\": ";
 
-/// What is wrong with a pair of answers, if anything.
+/// Describes how a pair of responses violates its mark, if it does.
 pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<String> {
     let theirs = &match theirs {
         Err(refusal) if way == Way::Range && refusal.kind == "bad_data" => {
@@ -39,14 +36,14 @@ pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<St
         Mark::Ordered => {
             difference(ours, theirs, 0.0).or_else(|| (way == Way::Instant).then(|| order(ours, theirs))?)
         }
-        Mark::Error if theirs.is_ok() => Some("Prometheus answers it".to_owned()),
+        Mark::Error if theirs.is_ok() => Some("Prometheus accepts the query".to_owned()),
         Mark::Error => difference(ours, theirs, 0.0),
         Mark::OtherWords => other_words(ours, theirs),
         Mark::Differs(name, ways) => {
             let shows =
                 matches!((ways, way), (Ways::Both, _) | (Ways::Instant, Way::Instant) | (Ways::Range, Way::Range));
             match (shows, difference(ours, theirs, 1e-9)) {
-                (true, None) => Some(format!("the answers are equal: `{name}` does not show")),
+                (true, None) => Some(format!("the results are equal: `{name}` does not occur")),
                 (true, Some(_)) => None,
                 (false, found) => found.map(|found| format!("apart from `{name}`: {found}")),
             }
@@ -56,20 +53,20 @@ pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<St
 
 fn other_words(ours: &Answer, theirs: &Answer) -> Option<String> {
     let (Err(ours), Err(theirs)) = (ours, theirs) else {
-        return Some(format!("one of both answers it: {} and {}", brief(ours), brief(theirs)));
+        return Some(format!("expected two errors: {} and {}", brief(ours), brief(theirs)));
     };
     if (ours.status, &ours.kind) != (theirs.status, &theirs.kind) {
-        return Some(format!("Metrolith says {ours:?}, Prometheus {theirs:?}"));
+        return Some(format!("Metrolith returns {ours:?}, Prometheus {theirs:?}"));
     }
-    (ours.text == theirs.text).then(|| format!("the words are the same by now: {}", ours.text))
+    (ours.text == theirs.text).then(|| format!("the messages are now equal: {}", ours.text))
 }
 
-/// The first difference, if there is one; numbers may differ by `tolerance`, relative.
+/// Returns the first difference, allowing numbers a relative `tolerance`.
 fn difference(ours: &Answer, theirs: &Answer, tolerance: f64) -> Option<String> {
     let (ours, theirs) = match (ours, theirs) {
         (Ok(ours), Ok(theirs)) => (ours, theirs),
         (Err(ours), Err(theirs)) if ours == theirs => return None,
-        _ => return Some(format!("Metrolith says {}, Prometheus {}", brief(ours), brief(theirs))),
+        _ => return Some(format!("Metrolith returns {}, Prometheus {}", brief(ours), brief(theirs))),
     };
     if ours["resultType"] != theirs["resultType"] {
         return Some(format!("a {} where Prometheus has a {}", ours["resultType"], theirs["resultType"]));
@@ -77,9 +74,9 @@ fn difference(ours: &Answer, theirs: &Answer, tolerance: f64) -> Option<String> 
     let (ours, theirs) = (flat(&ours["result"]), flat(&theirs["result"]));
     for (key, expected) in &theirs {
         match ours.get(key) {
-            None => return Some(format!("{key:?} is missing, Prometheus says {expected}")),
+            None => return Some(format!("{key:?} is missing, Prometheus returns {expected}")),
             Some(found) if !same(found, expected, tolerance) => {
-                return Some(format!("{key:?} is {found}, Prometheus says {expected}"));
+                return Some(format!("{key:?} is {found}, Prometheus returns {expected}"));
             }
             Some(_) => {}
         }
@@ -102,7 +99,7 @@ fn same(a: &str, b: &str, tolerance: f64) -> bool {
     a == b || (tolerance > 0.0 && a.parse().ok().zip(b.parse().ok()).is_some_and(|(a, b)| near(a, b)))
 }
 
-/// Labels and time to value, whatever the type of the result.
+/// Flattens a result of any type into values by labels and time.
 fn flat(result: &Value) -> BTreeMap<(String, String), String> {
     let mut out = BTreeMap::new();
     let rows = match result {
@@ -120,7 +117,7 @@ fn flat(result: &Value) -> BTreeMap<(String, String), String> {
         for point in values {
             let text = point[1].as_str().map_or_else(|| point.to_string(), str::to_owned);
             let before = out.insert((labels.clone(), point[0].to_string()), text);
-            assert!(before.is_none(), "{labels} at {} is answered twice", point[0]);
+            assert!(before.is_none(), "{labels} at {} is returned twice", point[0]);
         }
     }
     out

@@ -1,17 +1,17 @@
-//! The made-up part of the data: what scrapes of a quiet machine do not have.
+//! Synthetic data: cases that scrapes of an idle machine do not contain.
 //!
-//! *Invariants:* every value follows from the series and the number of the scrape, so every run asks the same. Samples lie
-//! [`PHASE`] after whole intervals, where no window of the questions begins or ends; only `aligned` lies on the edges.
+//! *Invariants:* every value derives from the series and scrape number, so runs are reproducible. Samples lie [`PHASE`]
+//! after interval boundaries, never on the edge of a query window; only `aligned` lies on the edges.
 
 use crate::support::writer::{Point, Row};
 
-/// The moment of the instant questions, and the middle of the data: 2024-02-29T23:58:30Z, milliseconds.
+/// The time of instant queries, 2024-02-29T23:58:30Z, in milliseconds.
 pub const NOW: i64 = 1_709_251_110_000;
-/// First step of the range questions.
+/// The first step of range queries.
 pub const START: i64 = NOW - 1_500_000;
-/// Last step of the range questions: past the newest sample, and in March.
+/// The last step of range queries: after the newest sample, and in March.
 pub const END: i64 = NOW + 480_000;
-/// Between two steps.
+/// The step of range queries, in milliseconds.
 pub const STEP: i64 = 60_000;
 
 const INTERVAL: i64 = 15_000;
@@ -21,7 +21,6 @@ const SCRAPES: std::ops::Range<i64> = -160..9;
 /// A stale marker.
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 
-/// All series.
 pub fn series() -> Vec<Row<'static>> {
     let mut all = Made(Vec::new());
     all.counters();
@@ -98,12 +97,12 @@ impl Made {
             let labels = [("job", job), ("instance", instance), ("version", version), ("code", "")];
             self.constant("build_info", &labels[..3], 1.0);
         }
-        // On the very edges of windows.
+        // These samples lie exactly on window edges.
         let edges = (-40..1).map(|at| (NOW + at * INTERVAL, at as f64)).collect();
         self.add_points("aligned", &[], edges);
     }
 
-    /// Holes, ends, returns, single samples, odd intervals.
+    /// Series with gaps, stale markers, single samples and irregular intervals.
     fn interrupted(&mut self) {
         self.add("gap", &[("kind", "none")], |k| Some(k as f64));
         self.add("gap", &[("kind", "hole")], |k| (!(60..115).contains(&k)).then_some(k as f64));
@@ -124,7 +123,7 @@ impl Made {
         self.add_points("uneven", &[], uneven.collect());
     }
 
-    /// Numbers at the ends of what a double can hold.
+    /// Extreme and special float values.
     fn peculiar(&mut self) {
         for (v, value) in [
             ("nan", f64::NAN),
@@ -156,7 +155,7 @@ impl Made {
         }
     }
 
-    /// Values of labels that expressions stumble over.
+    /// Label values that are awkward for matchers and regular expressions.
     fn labels(&mut self) {
         let paths = [
             "/",
@@ -182,7 +181,7 @@ impl Made {
         self.constant("owner", &[("src", "gamma"), ("zone", "")][..1], 3.0);
     }
 
-    /// Classic histograms: healthy ones, and each way in which one can be unhealthy.
+    /// Classic histograms: valid ones and each kind of malformed one.
     fn histograms(&mut self) {
         const BOUNDS: [&str; 6] = ["0.1", "0.25", "0.5", "1", "2.5", "+Inf"];
         for (s, svc) in ["pay", "ship"].into_iter().enumerate() {
@@ -214,7 +213,7 @@ impl Made {
         odd("fraction", &[("0.5", 0.25), ("1.5", 0.75), ("+Inf", 1.0)]);
     }
 
-    /// Seconds since 1970 of days that calendars get wrong.
+    /// Calendar edge cases, in Unix seconds.
     fn times(&mut self) {
         for (day, seconds) in [
             ("epoch", 0.0),

@@ -1,7 +1,7 @@
-//! What Debian's Prometheus, version 2.42, is asked beside Metrolith: data, questions, and how answers are compared.
+//! Data, queries and comparison for the differential tests against Debian's Prometheus 2.42.
 //!
-//! *Invariants:* the questions are text (`scrapes.txt`, `synthetic.txt`), each marked with how equal the answers must be;
-//! a mark that is a name of `docs/prometheus.md` says that they must not be equal.
+//! *Invariants:* each query in `scrapes.txt` and `synthetic.txt` has a mark that states how closely the results must
+//! match. A mark that names a difference in `docs/prometheus.md` requires them to differ.
 
 pub mod compare;
 pub mod data;

@@ -1,62 +1,56 @@
-//! The questions, read from text.
+//! Parses the query files.
 //!
-//! *Invariants:* a line is empty, a comment (`#`), or a mark, blanks, and a query. A mark is one of the words of
-//! [`Mark`], or the name of a difference, for both ways of asking or, after a slash, for one of them.
+//! *Invariants:* a line is empty, a comment (`#`), or a mark, whitespace and a query. A mark is a keyword of [`Mark`]
+//! or the name of a difference, optionally restricted by `/instant` or `/range`.
 
 use std::collections::BTreeSet;
 
 use crate::support::root;
 
-/// How the answers to a query compare.
+/// How closely the two results of a query must match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mark {
-    /// `exact`: to the last digit.
+    /// `exact`: equal to the last digit.
     Exact,
-    /// `ordered`: to the last digit, and the answer at an instant in the same order.
+    /// `ordered`: like `exact`, and instant results have the same order.
     Ordered,
-    /// `near`: but for the rounding of sums, which Prometheus compensates since: 1e-9.
+    /// `near`: equal within 1e-9, for sums that only later Prometheus versions compensate.
     Near,
-    /// `error`: both refuse it, in the same words.
+    /// `error`: both servers reject the query with the same message.
     Error,
-    /// `other-words`: both refuse it with the same status and type, in other words.
+    /// `other-words`: both reject it with the same status and type, but different messages.
     OtherWords,
-    /// Differently, by the named difference; asked in the other way, if it names one, alike (1e-9).
+    /// The named difference must occur in these query modes; in the other, results are equal within 1e-9.
     Differs(String, Ways),
 }
 
-/// The ways of asking in which a difference shows.
+/// The query modes in which a difference occurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ways {
-    /// Both.
     Both,
-    /// Only at an instant.
     Instant,
-    /// Only over a range.
     Range,
 }
 
-/// A query and its mark.
 #[derive(Debug, Clone)]
 pub struct Question {
-    /// What is asked.
     pub query: String,
-    /// How equal the answers are.
     pub mark: Mark,
 }
 
-/// The questions in `tests/prometheus_2_42/<file>`.
+/// Reads the queries in `tests/prometheus_2_42/<file>`.
 pub fn read(file: &str) -> Vec<Question> {
     let path = root().join("tests/prometheus_2_42").join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, l)| !l.is_empty() && !l.starts_with('#'));
     let questions: Vec<_> = lines
         .map(|(at, line)| {
-            question(line).unwrap_or_else(|| panic!("{file}:{}: a mark and a query, not {line:?}", at + 1))
+            question(line).unwrap_or_else(|| panic!("{file}:{}: expected a mark and a query, got {line:?}", at + 1))
         })
         .collect();
     let mut seen = BTreeSet::new();
     for question in &questions {
-        assert!(seen.insert(&question.query), "{file} asks twice: {}", question.query);
+        assert!(seen.insert(&question.query), "{file} repeats a query: {}", question.query);
     }
     questions
 }

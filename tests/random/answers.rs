@@ -1,7 +1,7 @@
-//! Whether two evaluators gave the same answer.
+//! Compares the results of two evaluators.
 //!
-//! *Invariants:* floats agree to the last bit (any NaN is like another); native histograms within a few roundings, since
-//! the order in which their buckets are added is nobody's promise. Errors agree in kind and text, annotations in text.
+//! *Invariants:* floats must be bit-identical, with all NaNs equal. Native histograms may differ by rounding, because
+//! the order of bucket additions is unspecified. Errors must match in kind and text, annotations in text.
 
 use metrolith::error::HasKind;
 use metrolith::model::Histogram;
@@ -11,18 +11,17 @@ use metrolith::promql::exec::error::Error;
 use metrolith::promql::exec::result::{InstantSample, QueryResult, QueryValue};
 use metrolith::promql::histogram::compacted;
 
-/// An answer.
 pub type Answer = Result<QueryResult, Error>;
 
-/// What is different, if anything. `ordered` says that the order of an instant vector means something.
+/// Describes the difference, if any. With `ordered`, the order of an instant vector is significant.
 pub fn difference(query: &str, ordered: bool, want: &Answer, got: &Answer) -> Option<String> {
     match (want, got) {
         (Err(want), Err(got)) => {
             let (a, b) = (error_text(want), error_text(got));
             (a != b || want.kind() != got.kind()).then(|| format!("errors: reference {a:?}, engine {b:?}"))
         }
-        (Err(want), Ok(got)) => Some(format!("reference fails: {want}; engine answers {:?}", got.value)),
-        (Ok(want), Err(got)) => Some(format!("engine fails: {got}; reference answers {:?}", want.value)),
+        (Err(want), Ok(got)) => Some(format!("reference fails: {want}; engine returns {:?}", got.value)),
+        (Ok(want), Err(got)) => Some(format!("engine fails: {got}; reference returns {:?}", want.value)),
         (Ok(want), Ok(got)) => {
             if !same_value(&want.value, &got.value, ordered) {
                 return Some(format!("values:\n  reference {:?}\n  engine    {:?}", want.value, got.value));
@@ -36,7 +35,7 @@ pub fn difference(query: &str, ordered: bool, want: &Answer, got: &Answer) -> Op
     }
 }
 
-/// The text of an error, without what depends on which of several mistakes was found first.
+/// Returns an error's text without the details that depend on which duplicate was found first.
 fn error_text(e: &Error) -> String {
     let text = e.to_string();
     if text.starts_with("found duplicate series") { "found duplicate series".to_owned() } else { text }
@@ -47,7 +46,7 @@ fn same_value(want: &QueryValue, got: &QueryValue, ordered: bool) -> bool {
         (QueryValue::Scalar(t, a), QueryValue::Scalar(u, b)) => t == u && same_float(*a, *b),
         (QueryValue::String(t, a), QueryValue::String(u, b)) => t == u && a == b,
         (QueryValue::Vector(a), QueryValue::Vector(b)) => {
-            // Among equal values no order is promised.
+            // The order among equal values is unspecified.
             let in_order = a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_sample(&a.sample, &b.sample));
             let (mut a, mut b) = (a.clone(), b.clone());
             a.sort_by(|x, y| x.labels.cmp(&y.labels));

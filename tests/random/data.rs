@@ -10,42 +10,40 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// Distance of samples, milliseconds.
+/// The scrape interval in milliseconds.
 pub const SCRAPE: i64 = 15_000;
-/// Most samples of a series: ten minutes.
+/// The maximum number of samples per series: ten minutes.
 const SAMPLES: usize = 40;
 
 /// Bounds of custom buckets.
 const BOUNDS: &[&[f64]] = &[&[1.0, 5.0], &[1.0, 2.0, 5.0], &[-1.0, 1.0], &[2.0, 7.0]];
 
-/// What a sample is made of.
+/// The content of one scrape of a series.
 #[derive(Debug, Clone)]
 enum Cell {
     Missing,
     Float(f64),
-    /// So many times the series' histogram.
+    /// The series' base histogram multiplied by this factor.
     Histogram(u8),
     Stale,
 }
 
-/// A series as it was drawn.
 #[derive(Debug, Clone)]
 pub struct RandomSeries {
     labels: Vec<(&'static str, &'static str)>,
     cells: Vec<Cell>,
-    /// How much later than the grid samples are.
+    /// The offset of the samples from the scrape grid, in milliseconds.
     late: i64,
-    /// Start timestamps, as distances before samples; 0 is none.
+    /// Start timestamps as offsets before the samples; 0 means none.
     start_before: Vec<i64>,
     base: Histogram,
 }
 
-/// Series to query.
 #[derive(Debug, Clone)]
 pub struct RandomData(pub Vec<RandomSeries>);
 
 impl RandomData {
-    /// The series, stored. Of two with the same labels the first is taken.
+    /// Loads the series into memory. Of two with the same labels, the first wins.
     pub fn source(&self) -> MemorySource {
         let mut source = MemorySource::new();
         let mut seen = Vec::new();
@@ -83,7 +81,6 @@ fn times(h: &Histogram, n: f64) -> Histogram {
     }
 }
 
-/// Any data.
 pub fn data() -> impl Strategy<Value = RandomData> {
     vec(series(), 1..9).prop_map(RandomData)
 }
@@ -250,7 +247,7 @@ fn histogram() -> impl Strategy<Value = Histogram> {
     let skewed = prop_oneof![12 => Just(false), 1 => Just(true)];
     (prop_oneof![3 => exponential, 1 => custom], skewed).prop_map(|(mut h, skewed)| {
         if skewed {
-            // Observations of NaN: in the count, in no bucket.
+            // NaN observations are included in the count but in no bucket.
             h.count += 2.0;
             h.sum = f64::NAN;
         }

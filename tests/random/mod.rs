@@ -1,4 +1,4 @@
-//! Random queries and data, and the comparison of what two evaluators make of them.
+//! Random queries and data, and the comparison of two evaluators' results.
 
 pub mod answers;
 pub mod data;

@@ -1,17 +1,17 @@
 //! Random queries, as text, that are well typed most of the time.
 //!
-//! *Invariants:* alternatives are ordered from simple to complex, because failing cases are shrunk towards the first. The
-//! parser refuses what the few rules here do not keep apart; such a query counts as no pair.
+//! *Invariants:* alternatives are ordered from simple to complex, because failing cases shrink towards the first. Some
+//! generated queries do not parse; these are not counted.
 
 use proptest::collection::vec;
 use proptest::option::weighted;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-/// A query as text.
+/// A strategy that generates query text.
 type Text = BoxedStrategy<String>;
 
-/// Any query: mostly an instant vector.
+/// Generates a query, usually an instant vector.
 pub fn query() -> Text {
     let vector = vector(3);
     prop_oneof![
@@ -23,7 +23,7 @@ pub fn query() -> Text {
     .boxed()
 }
 
-/// An instant vector with at most so many operations on top of each other.
+/// Generates an instant vector with at most `depth` nested operations.
 fn vector(depth: u32) -> Text {
     if depth == 0 {
         return selector();
@@ -94,7 +94,6 @@ fn duration() -> Text {
     .boxed()
 }
 
-/// A range vector.
 fn range(depth: u32) -> Text {
     let stored = (plain_selector(), duration(), shift()).prop_map(|(s, d, shift)| format!("{s}[{d}]{shift}"));
     let step = prop_oneof![3 => select(&["30s", "15s", "1m", "7s"][..]), 1 => Just("")];
@@ -151,7 +150,6 @@ fn range_call(depth: u32) -> Text {
     .boxed()
 }
 
-/// A scalar.
 fn scalar(depth: u32) -> Text {
     let number =
         select(&["1", "0.5", "2", "0", "-1", "3", "0.9", "NaN", "Inf", "1e300", "10"][..]).prop_map(str::to_owned);
@@ -277,7 +275,7 @@ fn function(inner: Text, depth: u32) -> Text {
     .boxed()
 }
 
-/// Functions of selectors alone, and of nothing.
+/// Generates calls on a bare selector, or without arguments.
 fn selector_text() -> Text {
     prop_oneof![
         selector().prop_map(|s| format!("timestamp({s})")),
@@ -315,7 +313,7 @@ fn vectors(inner: Text) -> Text {
         weighted(0.15, select(&["fill (0)", "fill_left (1)", "fill_right (2)", "fill_left (1) fill_right (NaN)"][..]));
     let arithmetic =
         (inner.clone(), op, matching.clone(), group, fill, inner.clone()).prop_map(|(l, op, on, group, fill, r)| {
-            // Grouping needs a matching in front of it.
+            // A group modifier requires `on` or `ignoring`.
             let group = if on.is_empty() { "" } else { group };
             format!("({l} {op}{on}{group} {} {r})", fill.unwrap_or(""))
         });

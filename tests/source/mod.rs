@@ -1,4 +1,4 @@
-//! Rust sources of the project, as the tests about the project's own shape read them.
+//! Reads the project's Rust sources for the tests that check its structure.
 
 #![allow(dead_code, clippy::unwrap_used, reason = "test code, of which each binary uses its own part")]
 
@@ -13,7 +13,6 @@ pub fn root() -> &'static Path {
 pub struct Source {
     /// Path below the repository, with `/`.
     pub path: String,
-    /// The text.
     pub text: String,
     /// The text with comments and the insides of literals blanked; as many lines as `text`.
     pub code: String,

@@ -1,4 +1,4 @@
-"""compact.py TABLE: has delta-rs merge the small files of a table, as anybody may where the table allows it."""
+"""compact.py TABLE: merges a table's small files with delta-rs, which any client can do on an unprotected table."""
 
 import json
 import sys

@@ -12,5 +12,5 @@ row = con.execute(
 ).fetchone()
 print(json.dumps({"samples": row[0], "distinct": row[1]}))
 sys.stdout.flush()
-# Threads of the readers sometimes abort an orderly end of the interpreter; everything is said by now.
+# The readers' threads sometimes abort a normal interpreter shutdown; the output is already flushed.
 os._exit(0)

@@ -22,7 +22,7 @@ duck = con.execute(
     [metric],
 ).fetchall()
 
-# The same once more with nothing but what deltalake hands out, partitions and all.
+# Compute the same averages from deltalake's dataset alone, including its partition columns.
 data = table.to_pyarrow_dataset()
 import pyarrow.dataset as ds
 
@@ -52,5 +52,5 @@ print(
     )
 )
 sys.stdout.flush()
-# Threads of the readers sometimes abort an orderly end of the interpreter; everything is said by now.
+# The readers' threads sometimes abort a normal interpreter shutdown; the output is already flushed.
 os._exit(0)

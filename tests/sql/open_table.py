@@ -1,4 +1,4 @@
-"""Opens a Metrolith table as any reader of Delta Lake would: deltalake says which files, DuckDB reads them."""
+"""Opens a Metrolith table as any reader of Delta Lake would: deltalake lists the files, DuckDB reads them."""
 
 import os
 
@@ -7,13 +7,13 @@ import duckdb
 
 
 def open_table(uri: str) -> tuple[deltalake.DeltaTable, duckdb.DuckDBPyConnection]:
-    """A DuckDB connection in which `history` is the table, raw resolution."""
+    """Returns the table and a DuckDB connection that exposes it, at raw resolution, as `history`."""
     options = {k: v for k, v in os.environ.items() if k.startswith("AWS_")}
     table = deltalake.DeltaTable(uri, storage_options=options or None)
     con = duckdb.connect()
     con.execute("SET TimeZone = 'UTC'")
     if uri.startswith("s3://"):
-        # DuckDB's own S3 client is an extension from the network; Arrow reads the same files through deltalake.
+        # DuckDB's S3 client is an extension that needs a download; Arrow reads the same files through deltalake.
         con.register("history", table.to_pyarrow_dataset().to_table())
     else:
         con.execute(

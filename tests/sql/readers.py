@@ -15,12 +15,12 @@ columns = ["kind", "value_i", "value_f"]
 rows = [row for row in table.to_pyarrow_dataset().to_table(columns=columns).to_pylist() if row["kind"] == "samples"]
 lake = sum(len(row["value_f"] if row["value_i"] is None else row["value_i"]) for row in rows)
 
-# Polars reads a table by itself, only the log through deltalake.
+# Polars reads the data files itself and uses deltalake only for the log.
 samples = polars.scan_delta(uri).filter(polars.col("kind") == "samples")
 length = polars.coalesce(polars.col("value_i").list.len(), polars.col("value_f").list.len())
 pola = samples.select(length.sum()).collect().item()
 
 print(json.dumps({"duckdb": int(duck), "deltalake": lake, "polars": pola}))
 sys.stdout.flush()
-# Threads of the readers sometimes abort an orderly end of the interpreter; everything is said by now.
+# The readers' threads sometimes abort a normal interpreter shutdown; the output is already flushed.
 os._exit(0)

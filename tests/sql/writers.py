@@ -1,6 +1,6 @@
 """writers.py TABLE: tries to write a table with delta-rs, in every way it offers. Prints {operation: why it was refused}.
 
-The value is null for what was not refused.
+The value is null for an operation that succeeded.
 """
 
 import json
@@ -13,7 +13,7 @@ uri = sys.argv[1]
 
 
 def rows():
-    """A row that the table would take."""
+    """Returns a row that matches the table's schema."""
     return DeltaTable(uri).to_pyarrow_dataset().head(1)
 
 
@@ -24,7 +24,7 @@ operations = {
     "z-order": lambda: DeltaTable(uri).optimize.z_order(["metric"]),
     "delete": lambda: DeltaTable(uri).delete(),
     "update": lambda: DeltaTable(uri).update(updates={"metric": "'x'"}),
-    # Of what is not to be deleted at all it says nothing: with `full` there is something as soon as a file is not in the table.
+    # A vacuum with nothing to delete raises no error; `full` makes it delete files that are not in the table.
     "vacuum": lambda: DeltaTable(uri).vacuum(0, dry_run=False, enforce_retention_duration=False, full=True),
     "restore": lambda: DeltaTable(uri).restore(0),
     "set properties": lambda: DeltaTable(uri).alter.set_table_properties({"delta.appendOnly": "true"}),

@@ -1,6 +1,6 @@
-//! Several real nodes that make a cluster.
+//! A cluster of real nodes.
 //!
-//! *Invariants:* the first node makes the cluster, every other one joins it; all share one bucket.
+//! *Invariants:* the first node bootstraps the cluster and the others join it; all share one bucket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::http::Api;
 use super::node::{Node, Setup};
 use super::until;
 
-/// How long a cluster may take to come to rest; debug builds on a busy machine.
+/// Allows for debug builds on a busy machine.
 const SETTLE: Duration = Duration::from_secs(120);
 
-/// A cluster and the nodes it has had, by number from 0.
+/// A cluster and all its nodes, running or stopped, numbered from 0.
 pub struct Cluster {
     dir: PathBuf,
     flags: Vec<(String, String)>,
@@ -23,7 +23,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster of `n` nodes, at rest.
+    /// Starts `n` nodes and waits for the cluster to converge.
     pub async fn start(dir: &Path, n: usize, flags: &[(&str, &str)]) -> Self {
         let flags = flags.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let mut this = Self { dir: dir.to_owned(), flags, setups: Vec::new(), nodes: Vec::new() };
@@ -34,7 +34,7 @@ impl Cluster {
         this
     }
 
-    /// Adds a node; its number.
+    /// Adds a node and returns its number.
     pub async fn add(&mut self) -> usize {
         let n = self.setups.len();
         let dir = self.dir.join(format!("n{n}"));
@@ -53,37 +53,36 @@ impl Cluster {
         n
     }
 
-    /// A running node.
+    /// Returns node `n`, which must be running.
     pub fn node(&mut self, n: usize) -> &mut Node {
         self.nodes[n].as_mut().unwrap()
     }
 
-    /// Numbers of the nodes that run.
+    /// Returns the numbers of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].is_some()).collect()
     }
 
-    /// Where all nodes answer, whether they run or not.
+    /// Returns a client for every node, running or not.
     pub fn apis(&self) -> Vec<Api> {
         self.setups.iter().map(Setup::api).collect()
     }
 
-    /// Ends a node at once.
     pub fn kill9(&mut self, n: usize) {
         self.nodes[n].take().unwrap().program.kill9();
     }
 
-    /// Ends a node in order.
+    /// Stops a node gracefully.
     pub async fn stop(&mut self, n: usize) {
         self.nodes[n].take().unwrap().stop().await;
     }
 
-    /// Starts a node that ended, with what it has on its disk.
+    /// Restarts a stopped node with its existing data.
     pub async fn start_again(&mut self, n: usize) {
         self.nodes[n] = Some(self.setups[n].start().await);
     }
 
-    /// Starts nodes that ended, at the same time.
+    /// Restarts stopped nodes concurrently.
     pub async fn start_all_again(&mut self, which: &[usize]) {
         let started = futures::future::join_all(which.iter().map(|n| self.setups[*n].start())).await;
         for (n, node) in which.iter().zip(started) {
@@ -91,7 +90,7 @@ impl Cluster {
         }
     }
 
-    /// Gives all nodes, none of which runs, other addresses.
+    /// Assigns new gRPC addresses to all nodes, which must be stopped.
     pub fn move_all(&mut self) {
         self.setups = std::mem::take(&mut self.setups).into_iter().map(Setup::moved).collect();
         let addresses: Vec<String> = self.setups.iter().map(Setup::grpc).collect();
@@ -99,34 +98,33 @@ impl Cluster {
         self.setups = std::mem::take(&mut self.setups).into_iter().map(told).collect();
     }
 
-    /// Gives a node that does not run another value of a flag.
+    /// Sets a flag of a stopped node.
     pub fn set(&mut self, n: usize, name: &str, value: &str) {
         let setup = self.setups.remove(n).flag(name, value);
         self.setups.insert(n, setup);
     }
 
-    /// How a node is started.
     pub fn setup(&self, n: usize) -> &Setup {
         &self.setups[n]
     }
 
-    /// Ends all nodes in order.
+    /// Stops all nodes gracefully.
     pub async fn stop_all(mut self) {
         let ended = self.nodes.iter_mut().filter_map(Option::take).map(Node::stop);
         futures::future::join_all(ended).await;
     }
 
-    /// What a running node says of the cluster.
+    /// Returns the cluster status from the first running node.
     pub async fn status(&self) -> Option<Value> {
         let first = self.nodes.iter().flatten().next()?;
         let (status, text) = first.api.get("/api/v1/cluster").await.ok()?;
         (status == 200).then(|| serde_json::from_str::<Value>(&text).unwrap()["data"].take())
     }
 
-    /// Waits until every group has the members it should have, and as many as there can be.
+    /// Waits until every group's members match its placement, with as many replicas as the running nodes allow.
     pub async fn at_rest(&self) {
         let why = std::sync::Mutex::new(String::new());
-        let rested = until_or("the cluster to come to rest", SETTLE, || async {
+        let rested = until_or("the cluster to converge", SETTLE, || async {
             let status = self.status().await?;
             match restless(&status, self.running().len()) {
                 None => Some(()),
@@ -137,7 +135,7 @@ impl Cluster {
             }
         });
         if rested.await.is_none() {
-            panic!("the cluster does not come to rest: {}", why.lock().unwrap());
+            panic!("the cluster does not converge: {}", why.lock().unwrap());
         }
     }
 }
@@ -150,7 +148,7 @@ async fn until_or<F: Future<Output = Option<()>>>(
     tokio::time::timeout(patience, until(what, patience * 2, ask)).await.ok()
 }
 
-/// A group that is not as it should be.
+/// Returns a group that has not converged, if any.
 fn restless(status: &Value, running: usize) -> Option<String> {
     let wanted = status["replication"].as_u64()?.min(running as u64);
     let wanted = if wanted % 2 == 0 { wanted - 1 } else { wanted };
@@ -164,7 +162,7 @@ fn restless(status: &Value, running: usize) -> Option<String> {
         let replicas = nodes(&group["replicas"]);
         let known = !group["members"].is_null();
         let settled = nodes(&group["members"]) == replicas && !group["leader"].is_null();
-        // Meta has a replica on each node, and is at rest when the others are.
+        // Skip meta: it has a replica on every node and converges with the other groups.
         group["group"] != "0" && ((replicas.len() as u64) < wanted || (known && !settled))
     });
     wrong.map(ToString::to_string)

@@ -1,50 +1,48 @@
-//! The Prometheus API as a client sees it.
+//! A client for the Prometheus HTTP API.
 //!
-//! *Invariants:* like real clients it asks for compressed answers, unless a test wants [`Api::plain`] ones.
+//! *Invariants:* like real clients it requests compressed responses, unless created by [`Api::plain`].
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-/// Why a server did not answer.
+/// An error response of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Status of the reply.
     pub status: u16,
-    /// Its `errorType`.
+    /// The `errorType` field.
     pub kind: String,
-    /// Its `error`.
+    /// The `error` field.
     pub text: String,
 }
 
-/// A server that speaks it.
+/// A client for one server.
 #[derive(Clone)]
 pub struct Api {
-    /// Address without a path.
+    /// The base URL, without a path.
     pub url: String,
     client: reqwest::Client,
 }
 
 impl Api {
-    /// The server at `url`.
     pub fn new(url: &str) -> Self {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
         Self { url: url.to_owned(), client }
     }
 
-    /// The same server, asked for answers as they are.
+    /// Returns a client for the same server that does not request compression.
     pub fn plain(&self) -> Self {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();
         let client = client.no_gzip().no_deflate().no_zstd().build().unwrap();
         Self { url: self.url.clone(), client }
     }
 
-    /// Asks at one moment; the `result`, or the error as the server said it.
+    /// Runs an instant query; returns its `result` or the error message.
     pub async fn instant(&self, query: &str, time_ms: i64) -> Result<Value, String> {
         Self::result(self.data_at(query, time_ms).await?)
     }
 
-    /// Asks for a range; the `result`, or the error as the server said it.
+    /// Runs a range query; returns its `result` or the error message.
     pub async fn range(&self, query: &str, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Value, String> {
         Self::result(self.data_over(query, start_ms, end_ms, step_ms).await?)
     }
@@ -56,12 +54,12 @@ impl Api {
         }
     }
 
-    /// Asks at one moment; the `data`, or what the server refused it with. An error is one of the connection.
+    /// Runs an instant query; returns its `data` or the API error. The outer error is a transport failure.
     pub async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, Refusal>, String> {
         self.ask("query", &[("query", query), ("time", &seconds(time_ms))]).await
     }
 
-    /// The same for a range.
+    /// Like `data_at`, for a range query.
     pub async fn data_over(
         &self,
         query: &str,
@@ -85,7 +83,7 @@ impl Api {
         })
     }
 
-    /// Sends a body; status and answer.
+    /// Returns the response's status and body.
     pub async fn post(&self, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Result<(u16, String), String> {
         let mut post = self.client.post(format!("{}{path}", self.url)).body(body);
         for (name, value) in headers {
@@ -96,7 +94,7 @@ impl Api {
         Ok((status, answer.text().await.map_err(|e| e.to_string())?))
     }
 
-    /// Fetches a page; status and answer.
+    /// Returns the response's status and body.
     pub async fn get(&self, path: &str) -> Result<(u16, String), String> {
         let answer =
             self.client.get(format!("{}{path}", self.url)).send().await.map_err(|e| format!("{path}: {e:?}"))?;
@@ -104,10 +102,10 @@ impl Api {
         Ok((status, answer.text().await.map_err(|e| e.to_string())?))
     }
 
-    /// Compacts every day; how many blocks were merged.
+    /// Compacts all days and returns the number of merged blocks.
     pub async fn compact(&self) -> u64 {
         let (status, text) = self.post("/api/v1/admin/compact", &[], Vec::new()).await.unwrap();
-        let answer: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact said {status} {text}: {e}"));
+        let answer: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact: {status} {text}: {e}"));
         assert_eq!((status, &answer["data"]["failed"]), (200, &Value::from(0)), "{text}");
         answer["data"]["blocks"].as_u64().unwrap()
     }
@@ -115,7 +113,7 @@ impl Api {
     /// Closes all windows and waits until they are in the bucket.
     pub async fn flush(&self) {
         let (status, text) = self.post("/api/v1/admin/flush", &[], Vec::new()).await.unwrap();
-        assert!((200..300).contains(&status), "flush answered {status}: {text}");
+        assert!((200..300).contains(&status), "flush returned {status}: {text}");
     }
 }
 

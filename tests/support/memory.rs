@@ -1,12 +1,12 @@
 //! The memory of another process, as the kernel counts it.
 
-/// Forgets the highest resident memory so far; what is resident now, bytes.
+/// Resets the peak resident set size and returns the current one, in bytes.
 pub fn reset_peak(pid: u32) -> u64 {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
     of(pid, "VmRSS")
 }
 
-/// The highest resident memory since it was forgotten, bytes.
+/// Returns the peak resident set size since the last reset, in bytes.
 pub fn peak(pid: u32) -> u64 {
     of(pid, "VmHWM")
 }

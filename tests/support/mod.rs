@@ -1,7 +1,7 @@
-//! What the end-to-end tests share: real programs on free loopback ports, in directories of their own.
+//! Support for end-to-end tests: real programs on free loopback ports, each in its own directory.
 //!
-//! *Invariants:* a program started here is ended here, by its own id, also when a test fails. A missing tool is a failure
-//! with `CI=true`, and else one printed line and a test that passes.
+//! *Invariants:* every program started here is killed by its process id, even if the test fails. A missing tool fails
+//! the test when `CI=true`; otherwise the test prints one line and passes.
 
 #![allow(
     dead_code,
@@ -43,18 +43,18 @@ pub fn tool(name: &str) -> Option<PathBuf> {
     found
 }
 
-/// Says that a test cannot run without `name`; where it must, fails.
+/// Reports that a test is skipped because `name` is missing; panics on CI.
 pub fn missing(name: &str) {
     let said = format!("{name} is missing: run scripts/tools.sh (make tools)");
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{said}");
     println!("skipped, {said}");
 }
 
-/// Ports for programs that are started. Below those the kernel gives to outgoing connections: one of these could take a
-/// port before its program binds it.
+/// Ports for started programs. They lie below the ephemeral range, where an outgoing connection could take a port
+/// before its program binds it.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
-/// A port that is free, and that no other test of this process gets. Another process begins elsewhere.
+/// Returns a free port that no other test in this process gets. Each process starts at a different offset.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU16 = AtomicU16::new(0);
     let first = (std::process::id() * 101 % PORTS.len() as u32) as u16;
@@ -66,12 +66,12 @@ pub fn free_port() -> u16 {
     ports.by_ref().take(PORTS.len()).find(free).expect("a port of this machine is free")
 }
 
-/// Wall time, milliseconds.
+/// The wall time in milliseconds.
 pub fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
-/// Asks again and again until there is an answer; `what` is said when there is none within `patience`.
+/// Polls until `poll` returns a value. Panics with `description` after `timeout`.
 pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, patience: Duration, mut ask: impl FnMut() -> F) -> T {
     let clock = SystemClock::new();
     loop {

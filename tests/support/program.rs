@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::until;
 
-/// A running program; ended when dropped.
+/// A running program, killed on drop.
 pub struct Program {
     name: String,
     child: Child,
@@ -15,7 +15,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts `command`; what it prints is appended to `dir/<name>.log`.
+    /// Starts `command`, appending its output to `dir/<name>.log`.
     pub fn start(name: &str, dir: &Path, mut command: Command) -> Self {
         let log = dir.join(format!("{name}.log"));
         let out = File::options().create(true).append(true).open(&log).unwrap();
@@ -24,12 +24,11 @@ impl Program {
         Self { name: name.to_owned(), child, log }
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Waits until `url` answers 200; fails with the end of the log if the program ends or takes too long.
+    /// Waits until `url` returns 2xx. Panics with the log's tail if the program exits or the wait times out.
     pub async fn ready(&mut self, url: &str, patience: Duration) {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(2)).no_proxy().build().unwrap();
         let clock = metrolith::env::SystemClock::new();
@@ -48,20 +47,20 @@ impl Program {
         }
     }
 
-    /// Ends it as a power loss of the process would: SIGKILL, nothing is flushed.
+    /// Kills the process with SIGKILL, so that it flushes nothing.
     pub fn kill9(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
-    /// Asks it to end (SIGTERM) and waits for that.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn terminate(&mut self, patience: Duration) -> ExitStatus {
         let told = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
         assert!(told.success(), "sending SIGTERM to {}", self.name);
         self.ended(patience).await
     }
 
-    /// Waits until it has ended.
+    /// Waits for the process to exit.
     pub async fn ended(&mut self, patience: Duration) -> ExitStatus {
         let what = format!("{} to end", self.name);
         let child = &mut self.child;
@@ -69,12 +68,12 @@ impl Program {
         until(&what, patience, || async { ended.borrow_mut().try_wait().unwrap() }).await
     }
 
-    /// All it has printed.
+    /// Returns all output so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// The last lines it printed.
+    /// Returns the last 40 lines of output.
     pub fn tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
@@ -84,7 +83,7 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // It may have ended long ago.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if std::thread::panicking() {

@@ -12,16 +12,13 @@ const START: Duration = Duration::from_secs(60);
 
 /// A running Prometheus.
 pub struct Prometheus {
-    /// The process.
     pub program: Program,
-    /// Where it answers.
     pub api: Api,
 }
 
 /// Where and how scrapes are sent.
 #[derive(Debug, Clone)]
 pub struct RemoteWrite {
-    /// The receiver.
     pub url: String,
     /// Version of the protocol, 1 or 2.
     pub version: u32,
@@ -55,7 +52,7 @@ pub async fn start(dir: &Path, targets: &[String], remote_write: Option<&RemoteW
         }
     }
     if let Some(RemoteWrite { url, version }) = remote_write {
-        // One shard keeps the order of the log: what came later arrives later.
+        // A single shard delivers samples in WAL order.
         config.push_str(&format!(
             "remote_write:\n- url: {url}\n  queue_config:\n    max_shards: 1\n    batch_send_deadline: 200ms\n"
         ));
@@ -93,7 +90,7 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
     Some(Prometheus { program, api: Api::new(&format!("http://{own}")) })
 }
 
-/// Starts the node exporter; the program and its address. `None` if there is none.
+/// Starts the node exporter and returns it with its address, or `None` if it is not installed.
 pub async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
     let binary = tool("prometheus-node-exporter")?;
     let address = format!("127.0.0.1:{}", free_port());

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use super::{missing, root};
 
-/// A Python that reads tables, if there is one.
+/// Finds a Python interpreter with the table readers installed.
 pub fn find() -> Option<PathBuf> {
     find_with("duckdb, deltalake, polars")
 }
 
-/// A Python that has all of `modules`, if there is one.
+/// Finds a Python interpreter that can import all of `modules`.
 pub fn find_with(modules: &str) -> Option<PathBuf> {
     let fetched = root().join("target/tools/venv/bin/python");
     let found = [fetched, PathBuf::from("python3")].into_iter().find(|python| {
@@ -23,7 +23,7 @@ pub fn find_with(modules: &str) -> Option<PathBuf> {
     found
 }
 
-/// Runs `tests/<script>`; what it prints as JSON.
+/// Runs `tests/<script>` and parses its output as JSON.
 pub fn run(python: &PathBuf, script: &str, args: &[&str], env: &[(&str, &str)]) -> serde_json::Value {
     let mut command = Command::new(python);
     command.arg(root().join("tests").join(script)).args(args).envs(env.iter().copied());

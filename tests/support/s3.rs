@@ -1,7 +1,7 @@
 //! A real S3 server in this process: `s3s-fs` behind one lock per key.
 //!
-//! *Invariants:* of several conditional creations of one key exactly one wins. `s3s-fs` alone checks and then writes, so
-//! all of them can.
+//! *Invariants:* exactly one of several conditional puts of a key succeeds. Without the lock all could, because
+//! `s3s-fs` checks and writes in separate steps.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,17 +17,16 @@ use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tower::ServiceExt;
 
-/// Both halves of the only credentials.
+/// Serves as both the access key id and the secret key.
 const KEY: &str = "metrolith-test";
 
-/// How the server answers.
+/// How the server responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mood {
-    /// As S3 does.
     Well,
-    /// With 503 to everything.
+    /// Returns 503 for every request.
     Refuses,
-    /// Not at all: requests wait until they are given up.
+    /// Never responds.
     Hangs,
 }
 
@@ -35,7 +34,6 @@ pub enum Mood {
 pub struct S3 {
     /// `http://127.0.0.1:port`
     pub endpoint: String,
-    /// The one bucket.
     pub bucket: &'static str,
     mood: Arc<Mutex<Mood>>,
 }
@@ -48,7 +46,7 @@ struct Shared {
 }
 
 impl S3 {
-    /// Starts it with its objects below `dir`.
+    /// Starts a server that stores its objects below `dir`.
     pub async fn start(dir: &Path) -> Self {
         let bucket = "metrics";
         std::fs::create_dir_all(dir.join(bucket)).unwrap();
@@ -63,12 +61,12 @@ impl S3 {
         Self { endpoint, bucket, mood }
     }
 
-    /// Answers so from now on.
+    /// Sets the behaviour for subsequent requests.
     pub fn answer(&self, mood: Mood) {
         *self.mood.lock() = mood;
     }
 
-    /// What a client of the bucket needs in its environment.
+    /// Returns the environment variables that a client needs.
     pub fn env(&self) -> Vec<(&'static str, String)> {
         vec![
             ("AWS_ENDPOINT_URL", self.endpoint.clone()),
@@ -89,7 +87,7 @@ async fn answer(State(shared): State<Shared>, request: Request) -> Response {
     }
     let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
     let lock = writes.then(|| Arc::clone(shared.keys.lock().entry(request.uri().path().to_owned()).or_default()));
-    // Held until the answer is made: check and write become one step.
+    // Hold the lock until the response is ready, to make check and write atomic.
     let _held = match &lock {
         Some(lock) => Some(lock.lock().await),
         None => None,

@@ -1,6 +1,6 @@
-//! A remote-write client that remembers what was acknowledged.
+//! A remote write client that records acknowledgements.
 //!
-//! *Invariants:* a sample's value follows from its series and timestamp, so that a sample that is read back proves itself.
+//! *Invariants:* a sample's value derives from its series and timestamp, so any sample read back can be verified.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::http::Api;
 
-/// One sample of a known series.
+/// A timestamp and value.
 pub type Point = (i64, f64);
 
 /// A series to send: labels, sorted, and samples.
@@ -30,12 +30,12 @@ pub fn encode(series: &[Row<'_>]) -> Vec<u8> {
     snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).unwrap()
 }
 
-/// Sends an encoded body; status and answer.
+/// Sends an encoded body; returns the response's status and body.
 pub async fn send(api: &Api, body: Vec<u8>) -> Result<(u16, String), String> {
     send_as(api, "anonymous", body).await
 }
 
-/// The same for a tenant.
+/// Like `send`, for the given tenant.
 pub async fn send_as(api: &Api, tenant: &str, body: Vec<u8>) -> Result<(u16, String), String> {
     let headers = [
         ("Content-Type", "application/x-protobuf"),
@@ -52,23 +52,23 @@ pub fn value_of(series: usize, t: i64) -> f64 {
     (mixed >> 20) as f64
 }
 
-/// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// 2xx: must be there.
+    /// The response was 2xx, so the sample must be stored.
     Acknowledged,
-    /// Nobody knows: may be there.
+    /// The sample may or may not be stored.
     Unknown,
 }
 
-/// What was sent to `metric`, by series and timestamp.
+/// The outcome of every write to one metric, by series and timestamp.
 #[derive(Default)]
 pub struct Ledger {
     sent: BTreeMap<(usize, i64), Outcome>,
 }
 
 impl Ledger {
-    /// Sends one sample for each series of `series` at `t` and remembers how that ended. `false` if the server is gone.
+    /// Sends one sample at `t` for each of `series` and records the outcome. Returns `false` if the server is
+    /// unreachable.
     pub async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
         let rows: Vec<_> = series
             .clone()
@@ -87,7 +87,7 @@ impl Ledger {
         answer.is_ok()
     }
 
-    /// Adds what another writer sent.
+    /// Adds another writer's records.
     pub fn merge(&mut self, other: Self) {
         self.sent.extend(other.sent);
     }
@@ -97,19 +97,18 @@ impl Ledger {
         self.sent.values().filter(|o| **o == Outcome::Acknowledged).count()
     }
 
-    /// Compares with what a server holds between `from` and `to`, which enclose all timestamps.
+    /// Compares the ledger with a server's samples between `from` and `to`, which must enclose all timestamps.
     pub async fn check(&self, api: &Api, metric: &str, from: i64, to: i64) -> Result<(), String> {
         let range = (to - from + 1).max(1);
         self.compare(&api.instant(&format!("{metric}[{range}ms]"), to).await?)
     }
 
-    /// Remembers how the sample of `series` at `t` ended.
+    /// Records the outcome for the sample of `series` at `t`.
     pub fn note(&mut self, series: usize, t: i64, outcome: Outcome) {
         self.sent.insert((series, t), outcome);
     }
 
-    /// Compares with a matrix that holds everything: every acknowledged sample, none that was never sent, none with a
-    /// wrong value, none twice.
+    /// Checks that a matrix has every acknowledged sample, and none that is duplicated, wrong in value or never sent.
     pub fn compare(&self, found: &Value) -> Result<(), String> {
         let mut seen = BTreeMap::new();
         for row in found.as_array().ok_or("no matrix")? {
@@ -126,7 +125,7 @@ impl Ledger {
                     return Err(format!("series {series} at {t} is {value}, was sent as {}", value_of(series, t)));
                 }
                 if seen.insert((series, t), value).is_some() {
-                    return Err(format!("series {series} was answered twice"));
+                    return Err(format!("series {series} was returned twice"));
                 }
             }
         }

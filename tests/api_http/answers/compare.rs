@@ -1,32 +1,32 @@
-//! Comparing an answer with the recorded one.
+//! Compares a response with the recorded one.
 
 use std::fmt;
 
 use serde_json::Value;
 
-/// An answer as far as it is compared.
+/// The compared parts of a response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answer {
     pub status: u16,
     pub content_type: Option<String>,
     pub location: Option<String>,
-    /// JSON parsed, other bodies as a text, `null` if empty.
+    /// Parsed JSON, any other body as a string, or `null` if empty.
     pub body: Value,
 }
 
-/// How an answer may differ.
+/// An expected difference from Prometheus' response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Difference {
-    /// In anything: the answer has this text instead.
+    /// Anything may differ, but the response must contain this text.
     Ours(&'static str),
-    /// In the order of the result.
+    /// Only the order of the result differs.
     Order,
-    /// By members that Prometheus does not have.
+    /// The response has additional JSON members.
     Further,
 }
 
 impl Answer {
-    /// Reads an answer up to the end of its connection.
+    /// Parses a raw HTTP response that was read until the connection closed.
     pub fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap();
         let head = std::str::from_utf8(&bytes[..end]).unwrap();
@@ -70,7 +70,7 @@ fn dechunk(mut rest: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Whether the given answer is the expected one, or differs as it may: then it must.
+/// Checks that the responses are equal or, if a difference is listed, differ in exactly that way.
 pub fn judge(
     expected: &Answer,
     given: &Answer,
@@ -79,7 +79,7 @@ pub fn judge(
 ) -> Result<(), String> {
     let (mut expected, mut given) = (expected.clone(), given.clone());
     for pointer in ignore {
-        // Only that it is there counts.
+        // Compare only the presence of this value.
         if let (Some(a), Some(b)) = (expected.body.pointer_mut(pointer), given.body.pointer_mut(pointer)) {
             (*a, *b) = (Value::Null, Value::Null);
         }
@@ -87,15 +87,15 @@ pub fn judge(
     match (difference, expected == given) {
         (None, true) => return Ok(()),
         (None, false) => return Err("differs".into()),
-        (Some(_), true) => return Err("is equal: take it out of the list of differences".into()),
+        (Some(_), true) => return Err("is equal: remove it from the list of differences".into()),
         (Some(Difference::Ours(text)), false) => {
             let found = given.to_string().contains(text);
-            return if found { Ok(()) } else { Err(format!("is not what is listed: {text}")) };
+            return if found { Ok(()) } else { Err(format!("lacks the listed text: {text}")) };
         }
         (Some(Difference::Order), false) => [&mut expected, &mut given].into_iter().for_each(sort_result),
         (Some(Difference::Further), false) => keep_members(&mut given.body, &expected.body),
     }
-    if expected == given { Ok(()) } else { Err(format!("differs not only as listed ({difference:?})")) }
+    if expected == given { Ok(()) } else { Err(format!("differs more than listed ({difference:?})")) }
 }
 
 fn sort_result(answer: &mut Answer) {
@@ -126,7 +126,7 @@ fn notices_each_sort_of_difference() {
     };
     let result = |items: &str| format!(r#"{{"data":{{"result":{items}}}}}"#);
     assert!(of("[1]", "[1]", &[], None) && !of("[1]", "[1.5]", &[], None));
-    // A difference that is gone is no longer listed.
+    // A listed difference that no longer occurs is an error.
     let ours = Some(Difference::Ours("200 application/json None [2]"));
     assert!(of("[1]", "[2]", &[], ours) && !of("[1]", "[3]", &[], ours) && !of("[2]", "[2]", &[], ours));
     assert!(of(&result("[1,2]"), &result("[2,1]"), &[], Some(Difference::Order)));

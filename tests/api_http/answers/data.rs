@@ -1,4 +1,4 @@
-//! The samples that the recorded answers are about, as one request of remote write 1.0.
+//! The samples behind the recorded responses, as one remote write 1.0 request.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::requests::compress;
 
-/// A series as the file has it.
+/// A series as stored in the JSON file.
 #[derive(Deserialize)]
 pub struct Series {
     labels: BTreeMap<String, String>,
@@ -52,7 +52,6 @@ struct Exemplar {
     timestamp: i64,
 }
 
-/// What a metric is.
 #[derive(Deserialize)]
 pub struct Metadata {
     metric: String,
@@ -75,7 +74,7 @@ pub fn request(series: &[Series], metadata: &[Metadata]) -> Vec<u8> {
     compress(&body)
 }
 
-/// A series as it is on the wire. Its samples are written by hand: the generated code takes -0 for 0 and leaves it out.
+/// Encodes a series. Samples are encoded by hand, because the generated code treats -0 as the default 0 and omits it.
 fn encode(series: &Series) -> Vec<u8> {
     let mut body = without_samples(series).encode_to_vec();
     for (t, value) in &series.samples {

@@ -1,10 +1,10 @@
-//! Where an answer differs from Prometheus', and why.
+//! The known differences from Prometheus' responses, with reasons.
 
 use std::collections::BTreeMap;
 
 use super::compare::Difference::{self, Further, Order, Ours};
 
-/// How the answers to requests may differ, by the requests' names.
+/// Returns the expected differences by request name.
 pub fn by_name() -> BTreeMap<&'static str, Difference> {
     let same = |how: Difference, names: &[&'static str]| names.iter().map(|name| (*name, how)).collect::<Vec<_>>();
     let mut all = [same(Order, &ORDERS), same(Further, &MEMBERS)].concat();
@@ -15,7 +15,7 @@ pub fn by_name() -> BTreeMap<&'static str, Difference> {
 /// The order of the result is not specified.
 const ORDERS: [&str; 1] = ["query: query=up or target_info, time=1735691400"];
 
-/// `data.stats.storage` and what `buildinfo` says of Metrolith itself.
+/// Additional members: `data.stats.storage` and Metrolith's own `buildinfo` fields.
 const MEMBERS: [&str; 14] = [
     "query: query=node_load1, time=1735691400, stats=true",
     "query_range: query=sum(node_load1), stats=true, start=1735691400, end=1735691640, step=60",
@@ -33,7 +33,7 @@ const MEMBERS: [&str; 14] = [
     "status/buildinfo: unknown=1",
 ];
 
-/// Faults of Prometheus, each with the requests where it shows and what Metrolith answers.
+/// Prometheus bugs, each with the affected requests and Metrolith's responses.
 const FAULTS: [(&str, &[(&str, &str)]); 5] = [
     (
         "Prometheus calculates in 64 bits of nanoseconds, which end in 1677 and 2262",
@@ -91,7 +91,7 @@ const FAULTS: [(&str, &[(&str, &str)]); 5] = [
         ],
     ),
     (
-        "what is no number becomes one",
+        "NaN and Inf are accepted as times and durations",
         &[
             ("query: query=time(), time=NaN", r#"cannot parse \"NaN\" to a valid timestamp"#),
             ("query: query=time(), time=Inf", r#"cannot parse \"Inf\" to a valid timestamp"#),
@@ -130,7 +130,7 @@ const FAULTS: [(&str, &[(&str, &str)]); 5] = [
         ],
     ),
     (
-        "an hour has 60 minutes and one more",
+        "a UTC offset with minute 60 is accepted",
         &[("query: query=time(), time=2025-01-01T00:30:00+02:60", "to a valid timestamp")],
     ),
     (

@@ -1,5 +1,5 @@
-//! Prometheus' own answers to a thousand requests (`promql/http_answers.json` of the shared data), asked of a node that
-//! holds the same samples. Every answer is equal, or stands in [`differences`] with its reason.
+//! Replays a thousand requests recorded from Prometheus (`promql/http_answers.json` in the shared data) against a node
+//! with the same samples. Every response must be equal, or listed in [`differences`] with a reason.
 
 mod compare;
 mod data;
@@ -16,7 +16,7 @@ use super::Served;
 use compare::{Answer, judge};
 use metrolith::testkit::shared;
 
-/// The file.
+/// The contents of `http_answers.json`.
 #[derive(Deserialize)]
 struct Recorded {
     data: Vec<data::Series>,
@@ -24,7 +24,7 @@ struct Recorded {
     requests: Vec<Question>,
 }
 
-/// A request, and what Prometheus answers.
+/// A request and Prometheus' response to it.
 #[derive(Deserialize)]
 struct Question {
     name: String,
@@ -34,7 +34,7 @@ struct Question {
     form: Option<String>,
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// JSON pointers to what differs from run to run.
+    /// JSON pointers to values that vary between runs.
     #[serde(default)]
     ignore: Vec<String>,
     status: u16,
@@ -74,10 +74,10 @@ async fn every_answer_is_that_of_prometheus_or_differs_for_a_reason() {
     }
     wrong.extend(known.keys().map(|name| format!("{name}: a difference is listed, but there is no such request")));
     node.stop().await;
-    assert!(wrong.is_empty(), "{} of {} answers\n{}", wrong.len(), requests.len(), wrong.join("\n"));
+    assert!(wrong.is_empty(), "{} of {} responses differ\n{}", wrong.len(), requests.len(), wrong.join("\n"));
 }
 
-/// Sends a request byte for byte as it is written down: a client library would tidy up paths and queries.
+/// Sends a request exactly as recorded: a client library would normalise paths and query strings.
 async fn ask(node: &Served, question: &Question) -> Answer {
     let Question { method, path, query, form, headers, .. } = question;
     let query = query.as_ref().map_or_else(String::new, |query| format!("?{query}"));
