@@ -1,7 +1,7 @@
 //! Writing and reading blocks: `block/{write,read_full,read_1pct}/<series>`, a 2 h window of generated scrapes.
 //!
-//! The element count of every bench is samples, so criterion's throughput is samples per second. A check value is printed:
-//! if it changes, the benches measure something else than before.
+//! Throughput is in samples per second. A check value is printed: if it changes, the results are not comparable with
+//! earlier runs.
 
 #![allow(
     missing_docs,
@@ -24,7 +24,7 @@ const START: i64 = 1_780_272_000_000;
 const SCRAPES: i64 = 480;
 const SERIES: usize = 4_000;
 
-/// 100 series on each target; shapes as exporters have them: counters, decimals, constants, the odd irrational double.
+/// Generates 100 series per target, with typical exporter values: counters, decimals, constants and some full doubles.
 fn generate(series: usize) -> Vec<(Labels, Columns)> {
     let mut random = 42u64;
     let mut next = move |below: u64| {
@@ -101,7 +101,7 @@ fn benches(c: &mut Criterion) {
     group.sample_size(20).throughput(Throughput::Elements(block.samples));
     group.bench_function(BenchmarkId::new("write", SERIES), |b| b.iter(|| write(black_box(&series))));
     group.bench_function(BenchmarkId::new("read_full", SERIES), |b| b.iter(|| runtime.block_on(read_all(&reader))));
-    // One instance of 40 on 40 of 100 metrics.
+    // Selects 1 of 40 instances and 40 of 100 metrics.
     let matchers = [
         Matcher::new("__name__", MatchOp::Regex, "metric_0[0-3]._total").expect("pattern"),
         Matcher::equal("instance", "10.0.0.17:9100"),

@@ -1,4 +1,4 @@
-//! Chunks: encode and decode of value shapes; prints bytes per sample.
+//! Chunk encoding and decoding for several value shapes; also prints bytes per sample.
 
 use std::hint::black_box;
 

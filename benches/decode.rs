@@ -10,7 +10,7 @@ use metrolith::model::TenantId;
 use metrolith::proto::{prometheus, write_v2};
 use prost::Message;
 
-/// `series` label sets of 12 labels, as a Kubernetes scrape has them.
+/// Generates `series` label sets of 12 labels, typical of a Kubernetes scrape.
 fn label_sets(series: usize) -> Vec<Vec<(String, String)>> {
     let of = |i: usize| {
         let pod = i / 40;

@@ -14,7 +14,7 @@ const START: i64 = 1_700_006_400_000;
 const STEP: i64 = 15_000;
 const LIMIT: i64 = 3_600_000;
 
-/// Ten labels: 40 metrics on many pods, as an exporter fleet has them.
+/// Returns ten labels typical of an exporter fleet: 40 metrics on many pods.
 fn labels(n: usize) -> Labels {
     let (metric, pod) = (n % 40, n / 40);
     let text = |prefix: &str, n: usize| format!("{prefix}{n}");
@@ -32,7 +32,7 @@ fn labels(n: usize) -> Labels {
     ])
 }
 
-/// Value shapes of the field: constants, counters with uneven steps, two-digit decimals.
+/// Returns realistic values: constants, counters with uneven steps and two-digit decimals.
 fn value(series: usize, i: i64) -> f64 {
     let noise =
         (series as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(i as u64).wrapping_mul(0xd134_2543_de82_ef95);
@@ -112,7 +112,8 @@ fn append(c: &mut Criterion) {
     });
 }
 
-/// Entries of one series: new samples in order, the same again, shuffled ones, and late ones between those that are held.
+/// Applies entries of one series: new samples in order, duplicates, shuffled samples, and late ones between stored
+/// ones.
 fn entries(c: &mut Criterion) {
     const SAMPLES: i64 = 20_000;
     let mut group = c.benchmark_group("head/entry");

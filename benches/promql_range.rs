@@ -1,4 +1,4 @@
-//! Range queries over a day of 15-second samples in memory: what evaluation alone costs, decoding left out.
+//! Range queries over a day of 15-second samples in memory: the cost of evaluation without decoding.
 //!
 //! Names are `promql/range/<case>`; throughput counts samples read.
 
@@ -17,7 +17,7 @@ const SERIES: u64 = 1000;
 const SAMPLES: i64 = 5760;
 const INTERVAL_MS: i64 = 15_000;
 
-/// Two counters of each of 1,000 targets, with resets.
+/// Generates two counters, with resets, for each of 1,000 targets.
 fn source() -> MemorySource {
     let mut source = MemorySource::new();
     for target in 0..SERIES {
@@ -50,7 +50,7 @@ fn range(c: &mut Criterion) {
     ] {
         let ast = parse(query, ParseOptions::all()).expect("the query is valid");
         let times = Times::Range(StepGrid { start: 0, end: (SAMPLES - 1) * INTERVAL_MS, step });
-        let run = || futures::executor::block_on(engine.query(&source, &ast, times, &cancel)).expect("it is answered");
+        let run = || futures::executor::block_on(engine.query(&source, &ast, times, &cancel)).expect("query succeeds");
         group.throughput(Throughput::Elements(run().stats.samples_read));
         group.bench_with_input(BenchmarkId::from_parameter(case), &(), |b, ()| b.iter(|| black_box(run())));
     }

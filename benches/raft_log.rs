@@ -1,4 +1,4 @@
-//! The log under a group of one: `raft_log/<operation>/<payload or groups>`.
+//! The Raft log with single-replica groups: `raft_log/<operation>/<payload or groups>`.
 //!
 //! `append` proposes entries of 64 KiB from 1 or 16 writers and waits for the fsync and the apply; `read_index` is a
 //! linearizable read barrier; `start` replays a log. CPU per entry and idle CPU are printed beside the times.
@@ -17,7 +17,7 @@ use metrolith::raft::{Bootstrap, Group, GroupId, Host, HostOptions, Metrics, Sna
 use prometheus_client::registry::Registry;
 use tokio::runtime::Runtime;
 
-/// Counts what it is given.
+/// A state machine that counts the bytes applied.
 #[derive(Default)]
 struct Counter(u64);
 

@@ -69,7 +69,7 @@ impl Source for HeadSource {
     }
 }
 
-/// Packed as it was fetched, as queries of a node read it.
+/// Keeps samples packed until the engine reads them, as a node's queries do.
 struct Packed<'a>(&'a BlockReader);
 
 impl Source for Packed<'_> {
@@ -175,7 +175,7 @@ fn benches(c: &mut Criterion) {
     group.sample_size(20);
     for (name, source, threads) in sources {
         let engine = Engine::default().with_helpers(Helpers::new(threads - 1));
-        let run = || runtime.block_on(engine.query(source, &ast, Times::Range(grid), &cancel)).expect("an answer");
+        let run = || runtime.block_on(engine.query(source, &ast, Times::Range(grid), &cancel)).expect("a result");
         let read = run().stats.samples_read;
         println!("check: query/range_{name} reads {read} samples");
         group.throughput(Throughput::Elements(read));
