@@ -1,4 +1,4 @@
-//! What must hold for each decoder, whatever bytes it gets. `tests/fuzz_corpus.rs` of the main crate runs the same checks.
+//! The properties of each decoder under arbitrary input. The main crate's `tests/fuzz_corpus.rs` runs the same checks.
 
 #[path = "checks/block.rs"]
 pub mod block;

@@ -1,4 +1,4 @@
-//! Writes the first inputs of the fuzz targets with the real writers; what a run finds is added by hand.
+//! Generates the seed inputs of the fuzz targets with the real encoders. Findings are added to the corpus by hand.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path as FilePath;
@@ -29,7 +29,7 @@ use crate::{block_checks, entry_checks, head_checks, log_checks, peer_checks};
 
 const START: i64 = 1_780_272_000_000;
 
-/// Writes all of them below `corpus`.
+/// Writes all seed inputs below `corpus`.
 pub fn write(corpus: &FilePath) {
     let save = |target: &str, name: &str, bytes: Vec<u8>| {
         let check = match target {
@@ -62,7 +62,7 @@ pub fn write(corpus: &FilePath) {
         let kept = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
         save("peer_messages", name, [&[what][..], &std::fs::read(kept).unwrap()].concat());
     }
-    // Of three sections, in the second of which a row came too late.
+    // A reply for three sections; the second has one row that was too late.
     save("peer_messages", "reply", [2, 0, 0, 1, 1, 5, 2, 0, 0].into());
     save("peer_messages", "commands", [vec![4], commands()].concat());
     save("peer_messages", "answer", [&[5][..], &Answer::Done.encode()].concat());
@@ -72,7 +72,7 @@ pub fn write(corpus: &FilePath) {
     save("peer_messages", "question", [&[7][..], &(question.len() as u32).to_le_bytes(), &packed].concat());
 }
 
-/// The first days of a cluster of two nodes, each command after its length.
+/// Returns the length-prefixed commands of a two-node cluster's life cycle.
 fn commands() -> Vec<u8> {
     let node = Node { id: NodeId(1), name: "one".into(), ..Node::default() };
     let init = Init {
@@ -118,7 +118,7 @@ fn commands() -> Vec<u8> {
     framed.collect::<Vec<_>>().concat()
 }
 
-/// What meta holds after them.
+/// Returns a snapshot of meta after those commands.
 fn meta_snapshot() -> Vec<u8> {
     let (mut machine, _views) = Machine::new();
     let (mut index, all) = (0, commands());
@@ -133,12 +133,12 @@ fn meta_snapshot() -> Vec<u8> {
     bytes
 }
 
-/// The same rows without compression, so that a changed byte reaches the decoders behind it.
+/// Rewrites a file without compression, so that mutations reach the column decoders.
 fn uncompressed(file: &Bytes) -> Vec<u8> {
     let reader = ParquetRecordBatchReaderBuilder::try_new(file.clone()).unwrap();
     let metadata = reader.metadata().file_metadata().key_value_metadata().cloned();
     let mut properties = WriterProperties::builder().set_key_value_metadata(metadata).set_data_page_row_count_limit(2);
-    // Lists of numbers are read only as our writer encodes them.
+    // The reader accepts number lists only in the encodings that the block writer uses.
     for column in reader.parquet_schema().columns() {
         let encoding = match column.path().parts()[0].as_str() {
             "ts" | "value_i" => Encoding::DELTA_BINARY_PACKED,
@@ -241,7 +241,7 @@ impl StateMachine for Nothing {
     }
 }
 
-/// A log of two groups in one segment, and in several, with a purged part.
+/// Returns logs of two groups: in one segment, in several, and partly purged.
 fn logs() -> Vec<(&'static str, Vec<u8>)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let log = |segment_bytes, snapshot_log_bytes| {

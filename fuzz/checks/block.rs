@@ -1,4 +1,4 @@
-//! What must hold for any bytes in place of one file of a block.
+//! Checks the block reader with one file replaced by arbitrary bytes.
 #![allow(clippy::expect_used)]
 
 use std::sync::{Arc, LazyLock};
@@ -18,7 +18,7 @@ const START: i64 = 1_780_272_000_000;
 
 static BLOCK: LazyLock<Block> = LazyLock::new(block);
 
-/// A small block with everything in it: decimals, doubles, histograms, stale marks, start timestamps, exemplars.
+/// Builds a small block with decimals, doubles, histograms, stale markers, start timestamps and exemplars.
 pub fn block() -> Block {
     let tenant = TenantId::anonymous();
     let options = WriterOptions {
@@ -64,9 +64,10 @@ fn histogram(n: f64) -> Histogram {
     }
 }
 
-/// No panic, no error but "corrupt", no samples that break what readers rely on. Whether all of it could be read.
+/// Checks that reading never panics, fails only as corrupt, and yields only valid, ordered samples. Returns whether the
+/// entire block was readable.
 ///
-/// The input is a byte that says which file of the block it takes the place of, and that file's bytes.
+/// The first input byte selects the file to replace; the rest is its content.
 pub fn block_reader(data: &[u8]) -> bool {
     let Some((which, bytes)) = data.split_first() else { return false };
     let which = Kind::ALL[usize::from(*which) % Kind::ALL.len()];
@@ -94,7 +95,7 @@ async fn read(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<(), Er
         assert!(reader.series(matchers, all).count() <= reader.series_count());
     }
     let _ = reader.heap_bytes();
-    // Each way on its own: one may refuse what the other never looks at.
+    // Run every read path before returning an error: one may reject data that another never reads.
     let selected = reader.select(&job, some).await;
     let exemplars = reader.exemplars(&[], all).await;
     let mut scan = reader.read_all(3);

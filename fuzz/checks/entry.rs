@@ -1,15 +1,15 @@
-//! What must hold for any bytes taken for an entry of a shard.
+//! Checks the shard entry decoder with arbitrary bytes.
 
 use metrolith::ingest::entry::Command;
 
-/// No panic, no rows out of nothing. Whether it is an entry.
+/// Checks that decoding never panics and yields no more rows than bytes. Returns whether the entry decoded.
 pub fn shard_entry(data: &[u8]) -> bool {
     let sections = match Command::decode(data) {
         Ok(Command::Append(sections)) => sections,
         other => return other.is_ok(),
     };
     for section in &sections {
-        // Every row takes at least one byte, or an iterator would go on for long after the bytes are used up.
+        // Every row must consume at least one byte, or an iterator could run long past the end of the input.
         assert!(section.new_series().take_while(Result::is_ok).count() <= data.len());
         assert!(section.floats().take_while(Result::is_ok).count() <= data.len());
         assert!(section.histograms().take_while(Result::is_ok).count() <= data.len());

@@ -1,4 +1,4 @@
-//! What must hold for any bytes taken for a snapshot of a head.
+//! Checks head snapshot restoration with arbitrary bytes.
 #![allow(clippy::expect_used)]
 
 use metrolith::head::Head;
@@ -7,10 +7,10 @@ use metrolith::model::{Columns, TenantId, TimeRange};
 /// Bytes of tag and length before each section's payload.
 const SECTION_HEADER: usize = 9;
 
-/// No panic; a head that is restored answers, and writes a snapshot that restores to the same.
-/// Whether it was restored.
+/// Checks that restoring never panics, and that a restored head can be queried and survives a snapshot round trip.
+/// Returns whether the head was restored.
 ///
-/// The input is a byte (1: checksums are made to fit, so that what lies behind them is reached) and the snapshot.
+/// The input is a flag byte (1: recompute the checksums, to reach the decoders behind them), then the snapshot.
 pub fn head_snapshot(data: &[u8]) -> bool {
     let Some((flags, bytes)) = data.split_first() else { return false };
     let mut bytes = bytes.to_vec();
@@ -41,7 +41,7 @@ fn snapshot(head: &Head) -> Vec<u8> {
     bytes
 }
 
-/// Writes the checksums that the sections would have, one after the other (`head/format.md`).
+/// Recomputes the checksum of each section (`head/format.md`).
 fn fit_checksums(bytes: &mut [u8]) {
     let mut at = 8;
     while let Some(rest) = bytes.get_mut(at..).filter(|rest| rest.len() >= SECTION_HEADER) {

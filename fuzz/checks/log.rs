@@ -1,4 +1,4 @@
-//! What must hold for any bytes in the segments of the log.
+//! Checks the log reader with arbitrary segments.
 #![allow(clippy::expect_used)]
 
 use std::path::{Path, PathBuf};
@@ -15,10 +15,10 @@ const FRAME_HEADER: usize = 56;
 static METRICS: LazyLock<Metrics> = LazyLock::new(|| Metrics::register(&mut Registry::default()));
 static CLOCK: LazyLock<Arc<SystemClock>> = LazyLock::new(|| Arc::new(SystemClock::new()));
 
-/// No panic; a log that opens opens again, and to the same. Whether it opens.
+/// Checks that opening never panics, and that reopening gives the same state. Returns whether the log opened.
 ///
-/// The input is a byte of flags (how many segments; whether checksums are made to fit, so that what lies behind them is
-/// reached), the lengths of all but the last segment (2 bytes each), the segments.
+/// The input is a flag byte (the segment count, and whether to recompute checksums to reach the decoders behind them),
+/// the lengths of all but the last segment (2 bytes each), then the segments.
 pub fn log_reader(data: &[u8]) -> bool {
     let Some((flags, mut rest)) = data.split_first() else { return false };
     let count = u64::from(flags & 3) + 1;
@@ -51,7 +51,7 @@ pub fn log_reader(data: &[u8]) -> bool {
     true
 }
 
-/// Whatever is damaged, what is whole can be replayed.
+/// Checks that intact entries can be replayed despite any damage.
 fn salvage(disk: &SimDisk) {
     let read = Salvage::read(Arc::new(disk.clone()), "/".into(), CLOCK.clone(), METRICS.clone());
     let mut salvage = read.expect("a log whose files can be read");
@@ -76,7 +76,7 @@ fn open(disk: &SimDisk) -> Result<Vec<GroupSummary>, RaftError> {
     read_log(Arc::new(disk.clone()), DIR.into(), CLOCK.clone(), METRICS.clone())
 }
 
-/// Writes the number and the checksums that a segment would have, frame after frame (`raft/format.md`).
+/// Sets a segment's number and recomputes its header and frame checksums (`raft/format.md`).
 fn fit_checksums(segment: &mut [u8], number: u64) {
     if let Some(header) = segment.get_mut(..SEGMENT_HEADER) {
         header[8..16].copy_from_slice(&number.to_le_bytes());

@@ -1,4 +1,4 @@
-//! What must hold for any bytes that another node sends, and for any decisions of meta.
+//! Checks the decoders of peer messages and meta commands with arbitrary bytes.
 
 use bytes::Bytes;
 use metrolith::error::{Error, Kind};
@@ -13,14 +13,15 @@ use metrolith::proto::v1::RaftMessage;
 use metrolith::proto::v1::question::What;
 use metrolith::raft::StateMachine;
 
-/// Bytes that partial results may take.
+/// The memory limit for partial results, in bytes.
 const HELD: usize = 1 << 20;
-/// Bytes that rows may take once they are uncompressed; a node has a gate before that.
+/// The size limit for uncompressed rows, in bytes; a real node enforces one in admission control.
 const ROOM: usize = 16 << 20;
 
-/// No panic, and no more memory than was admitted. Whether it is what the first byte says: rows (0), compressed ones (1), a
-/// reply to them (2), partial results (3), commands of meta, each after its length in two bytes (4), an answer of meta (5),
-/// a snapshot of meta (6), a question that was compressed on its way (7).
+/// Checks that decoding never panics or exceeds its memory limit, and returns whether it succeeded.
+///
+/// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
+/// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7).
 pub fn peer_messages(data: &[u8]) -> bool {
     let Some((what, bytes)) = data.split_first() else { return false };
     match what {

@@ -1,10 +1,10 @@
-//! What must hold for any text taken for PromQL.
+//! Checks the PromQL parser with arbitrary text.
 #![allow(clippy::expect_used)]
 
 use metrolith::promql::ast::{Ast, Expr};
 use metrolith::promql::{ParseOptions, parse, parse_metric, parse_selector};
 
-/// No panic; what parses is printed in one line and in many, and both parse to the same tree.
+/// Checks that parsing never panics, and that the one-line and pretty-printed forms parse back to the same tree.
 pub fn promql_parser(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let _ = parse_selector(&text);
@@ -30,7 +30,7 @@ pub fn promql_parser(data: &[u8]) {
     assert!(ast.depth() <= ast.nodes.len() && ast.post_order(ast.root).len() <= ast.nodes.len());
 }
 
-/// Matchers are printed in order of their text; that of the name comes last in the tree.
+/// Sorts matchers by their text, as printing does. The name matcher stays last.
 fn with_sorted_matchers(ast: &Ast) -> Ast {
     let mut ast = ast.clone();
     for node in &mut ast.nodes {

@@ -1,4 +1,4 @@
-//! What must hold for any body of remote write.
+//! Checks the remote write decoders with arbitrary bodies.
 #![allow(clippy::expect_used)]
 #![allow(dead_code, reason = "each target uses its own part")]
 
@@ -12,7 +12,7 @@ use prost::Message;
 /// Labels and floats of one series: timestamp, bits of the value, start timestamp.
 type Series = (Labels, Vec<(i64, u64, i64)>);
 
-/// Remote write 1.0: no panic, and what the generated types make of it.
+/// Checks that the 1.0 decoder never panics and agrees with the generated protobuf types.
 pub fn remote_write_v1(data: &[u8]) {
     let ours = decode(Protocol::V1, data);
     let Ok(oracle) = prometheus::WriteRequest::decode(data) else { return };
@@ -26,7 +26,7 @@ pub fn remote_write_v1(data: &[u8]) {
     compare(&ours, want);
 }
 
-/// Remote write 2.0: no panic, and what the generated types make of it.
+/// Checks that the 2.0 decoder never panics and agrees with the generated protobuf types.
 pub fn remote_write_v2(data: &[u8]) {
     let ours = decode(Protocol::V2, data);
     let Ok(oracle) = write_v2::Request::decode(data) else { return };
@@ -44,12 +44,12 @@ pub fn remote_write_v2(data: &[u8]) {
     compare(&ours, want);
 }
 
-/// Decodes by hand; `None` when the request was refused for a reason that the oracle does not know.
+/// Runs the hand-written decoder. Returns `None` if it rejects the request, as the oracle does or by a stricter rule.
 fn decode(protocol: Protocol, data: &[u8]) -> Option<Decoder> {
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::default());
     let mut decoder = Decoder::default();
     let result = decoder.decode_message(protocol, data, &tenant, &limits);
-    // The same bytes as a compressed body: most are none, and none may panic.
+    // Also decode the bytes as a compressed body: most are invalid, but none may cause a panic.
     let _ = Decoder::default().decode(protocol, data, &tenant, &limits);
     let oracle_accepts = match protocol {
         Protocol::V1 => prometheus::WriteRequest::decode(data).is_ok(),
@@ -96,7 +96,7 @@ fn compare(decoder: &Decoder, mut want: Vec<Series>) {
         (labels, batch.samples_of(row).iter().map(|s| (s.t, s.v.to_bits(), s.start)).collect())
     });
     let mut got: Vec<Series> = got.collect();
-    // Series without floats may be there for other reasons.
+    // Only floats are compared; ignore series that have none.
     got.retain(|(_, samples)| !samples.is_empty());
     want.retain(|(_, samples)| !samples.is_empty());
     assert_eq!(got, want);

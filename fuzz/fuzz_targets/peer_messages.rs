@@ -1,5 +1,5 @@
 #![no_main]
-//! Messages of other nodes, and decisions of meta.
+//! Peer messages and meta commands.
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
     metrolith_fuzz::peer::peer_messages(data);

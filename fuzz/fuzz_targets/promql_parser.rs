@@ -1,4 +1,4 @@
 #![no_main]
-//! Queries as text: what is read is printed, and that reads as the same.
+//! PromQL text: parsing, printing and parsing again gives the same tree.
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| metrolith_fuzz::promql::promql_parser(data));
