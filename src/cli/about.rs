@@ -1,6 +1,6 @@
-//! What the program says of itself: its version, completions for shells, manual pages.
+//! The `version`, `completions` and `man` subcommands.
 //!
-//! *Not here:* what its commands do.
+//! *Not here:* the other subcommands.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -11,17 +11,15 @@ use clap_complete::Shell;
 
 use super::Cli;
 
-/// Where manual pages go.
 #[derive(Debug, clap::Args)]
 pub struct ManArgs {
-    /// Directory that gets a page for each command, such as /usr/local/share/man/man1
+    /// Directory to write one page per command to, such as /usr/local/share/man/man1
     directory: PathBuf,
 }
 
-/// Which shell completes.
 #[derive(Debug, clap::Args)]
 pub struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate completions for
     shell: Shell,
 }
 
@@ -32,7 +30,7 @@ pub fn version() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints a script for a shell.
+/// Prints a shell completion script.
 pub fn completions(args: &CompletionsArgs) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "metrolith", &mut script);
@@ -40,7 +38,6 @@ pub fn completions(args: &CompletionsArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes manual pages.
 pub fn man(args: &ManArgs) -> anyhow::Result<()> {
     let directory = &args.directory;
     let written = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));

@@ -1,9 +1,20 @@
-//! `metrolith cluster`: looks at a cluster and changes it, through any of its nodes.
+//! `metrolith cluster`: inspects and changes a cluster through any of its nodes.
 //!
-//! *Invariants:* `--json` shows the server's answer as it is. A change says what it did and what still moves. No change leaves
-//! shards with fewer copies unless that was asked for, also where the server is of an earlier release and would not refuse.
+//! *Invariants:*
+//! - `--json` prints the server's response unchanged.
+//! - A change reports its effect and any replicas that are still moving.
+//! - No change leaves shards with fewer copies unless the user allows it, even if the server runs an earlier release
+//!   that does not check this.
 //!
-//! *Not here:* what is allowed (`api::http::cluster`, `meta::state`).
+//! *Terms:*
+//! - *copy*: a replica of a shard.
+//! - *goal*: the state in which a change is complete.
+//!
+//! *Flow:*
+//! 1. Post the change to the admin API.
+//! 2. Fetch the cluster status and compare it with the goal; with `--wait`, repeat until the goal is reached.
+//!
+//! *Not here:* validation of changes (`api::http::cluster`, `meta::state`).
 
 mod progress;
 mod table;
@@ -20,66 +31,65 @@ use super::server;
 use progress::Goal;
 use view::View;
 
-/// Longest to wait for an answer; meta may have to find a leader first.
+/// Timeout of a status request; meta may have to elect a leader first.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same for a change: nodes may be waited for, then leaders, then the bucket.
+/// Timeout of a change, which may wait for nodes, then leaders, then the bucket.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The same for a flush of all nodes.
+/// Timeout of a flush of all nodes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 const EXAMPLES: &str = "\
 Examples:
   metrolith cluster status
-  metrolith cluster drain node-4 --wait --url http://node-1:9009   its replicas move to the other nodes
-  metrolith cluster remove node-4                                  once it holds none";
+  metrolith cluster drain node-4 --wait --url http://node-1:9009   move its replicas to the other nodes
+  metrolith cluster remove node-4                                  remove it once it is drained";
 
-/// What `cluster` was told.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(subcommand)]
     command: Command,
-    /// Any node of the cluster. A user may be named in it (https://user:password@host), a token in METROLITH_AUTHORIZATION='Bearer TOKEN'
+    /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
     #[arg(long, global = true, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     url: String,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Shards with too few copies, nodes, shards, and who leads them
+    /// Show under-replicated shards, nodes, shards and their leaders
     Status {
-        /// The server's answer as JSON
+        /// Print the server's response as JSON
         #[arg(long)]
         json: bool,
     },
     /// Move all replicas away from a node
     Drain {
-        /// Its name or id
+        /// Node name or id
         node: String,
         #[command(flatten)]
         copies: Copies,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Let a node take replicas again
+    /// Allow a drained node to hold replicas again
     Activate {
-        /// Its name or id
+        /// Node name or id
         node: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take nodes out of the cluster that hold no replicas any more
+    /// Remove drained nodes from the cluster
     Remove {
-        /// Their names or ids
+        /// Node names or ids
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Even if it should still hold replicas: for a machine that never comes back
+        /// Remove nodes even if replicas are still placed on them; for machines that are permanently lost
         #[arg(long)]
         force: bool,
-        /// Give up shards that do not answer, with what only they have: others take their series. Name all nodes that are gone.
-        /// Shards may have fewer copies afterwards
+        /// Abandon unavailable shards and lose the data that only they hold; other shards take over their series. List
+        /// all lost nodes. Shards may have fewer copies afterwards
         #[arg(long, requires = "force")]
         lose_data: bool,
         #[command(flatten)]
@@ -87,11 +97,11 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Write the samples that are in memory to the bucket, on all nodes: before a backup, or to read them with other tools
+    /// Flush in-memory samples to the bucket on all nodes, for example before a backup or to read them with other tools
     Flush,
-    /// Begin an epoch with another number of shards
+    /// Start a new epoch with a different number of shards
     Reshard {
-        /// How many
+        /// New number of shards
         shards: u32,
         #[command(flatten)]
         wait: Wait,
@@ -100,25 +110,24 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct Copies {
-    /// Even if shards have fewer copies afterwards than now and than `replication`; refused without this
+    /// Allow shards to end up with fewer copies than both their current count and `replication`
     #[arg(long)]
     fewer_copies: bool,
 }
 
 #[derive(Debug, clap::Args)]
 struct Wait {
-    /// Show what still moves, until all of it has arrived
+    /// Show progress and wait until the change is complete
     #[arg(long)]
     wait: bool,
 }
 
-/// Asks a node and shows what it says.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     runtime.block_on(Server { url: args.url.trim_end_matches('/').to_owned() }.carry_out(args.command))
 }
 
-/// A node that is asked.
+/// Client for one node's cluster API.
 struct Server {
     url: String,
 }
@@ -133,14 +142,14 @@ impl Server {
             Command::Drain { node, copies, wait } => {
                 self.keeps_copies(std::slice::from_ref(&node), &copies).await?;
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
-                say(&format!("{node} takes no replicas any more\n"))?;
+                say(&format!("{node} no longer accepts replicas\n"))?;
                 let empty =
-                    format!("{node} has no replicas: `metrolith cluster remove {node}` takes it out of the cluster");
+                    format!("{node} has no replicas: `metrolith cluster remove {node}` removes it from the cluster");
                 self.follow(Goal::Empty(node), wait, &empty).await
             }
             Command::Activate { node, wait } => {
                 self.change("activate", vec![("node", node.clone())]).await?;
-                say(&format!("{node} takes replicas again\n"))?;
+                say(&format!("{node} accepts replicas again\n"))?;
                 self.follow(Goal::Settled, wait, ALL_SETTLED).await
             }
             Command::Remove { nodes, force, lose_data, copies, wait } => {
@@ -150,17 +159,17 @@ impl Server {
                 let flags = [("force", force.to_string()), ("lose_data", lose_data.to_string()), copies.parameter()];
                 let form = nodes.iter().map(|node| ("node", node.clone())).chain(flags);
                 self.change("remove", form.collect()).await?;
-                say(&format!("removed from the cluster: {}. It can be stopped if it still runs\n", nodes.join(", ")))?;
+                say(&format!("removed from the cluster: {}. Removed nodes can now be stopped\n", nodes.join(", ")))?;
                 self.follow(Goal::Settled, wait, ALL_SETTLED).await
             }
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;
-                say("the bucket has all samples that were written until now\n")
+                say("all samples written so far are in the bucket\n")
             }
             Command::Reshard { shards, wait } => {
                 self.change("reshard", vec![("shards", shards.to_string())]).await?;
-                say(&format!("began an epoch of {shards} shards, which take the series as the shards before close\n"))?;
-                self.follow(Goal::Retired, wait, "earlier epochs are over").await
+                say(&format!("started an epoch of {shards} shards; series move to them as old shards are sealed\n"))?;
+                self.follow(Goal::Retired, wait, "earlier epochs are retired").await
             }
         }
     }
@@ -171,22 +180,22 @@ impl Server {
 
     async fn view(&self) -> anyhow::Result<View> {
         let data = self.ask("cluster?members=all", None).await?;
-        serde_json::from_value(data).with_context(|| format!("reading what {} says of the cluster", self.url))
+        serde_json::from_value(data).with_context(|| format!("parsing the cluster status from {}", self.url))
     }
 
-    /// Asks a server that does not look after copies itself what would be left, before it does as it is told.
+    /// Fails if shards would lose copies without these nodes and the server is too old to check that itself.
     async fn keeps_copies(&self, gone: &[String], copies: &Copies) -> anyhow::Result<()> {
         if copies.fewer_copies {
             return Ok(());
         }
         let view = self.view().await?;
         match view.shortage_without(gone).filter(|_| view.protocol_level.is_none()) {
-            Some(shortage) => bail!("{shortage}. Start more nodes first, or say that it is meant: --fewer-copies"),
+            Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
             None => Ok(()),
         }
     }
 
-    /// Says what still moves, or waits for it.
+    /// Reports the remaining work, or waits until it is done.
     async fn follow(&self, goal: Goal, wait: Wait, reached: &str) -> anyhow::Result<()> {
         if wait.wait {
             progress::wait(&goal, async || self.view().await).await?;
@@ -194,15 +203,15 @@ impl Server {
         }
         match self.view().await {
             Ok(view) => match goal.missing(&view) {
-                Some(missing) => say(&format!("{missing}. `metrolith cluster status` shows them, --wait waits\n")),
+                Some(missing) => say(&format!("{missing}. See `metrolith cluster status`, or use --wait\n")),
                 None => say(&format!("{reached}\n")),
             },
-            // The change itself is done.
-            Err(e) => say(&format!("what still moves is not known: {e:#}\n")),
+            // The change itself succeeded.
+            Err(e) => say(&format!("cannot fetch the progress of the change: {e:#}\n")),
         }
     }
 
-    /// The `data` of an answer; an answer without one is nothing.
+    /// Sends a request and returns the response's `data` field, or null if there is none.
     async fn ask(&self, path: &str, form: Option<Vec<(&'static str, String)>>) -> anyhow::Result<Value> {
         let url = format!("{}/api/v1/{path}", self.url);
         let timeout = match form {
@@ -215,9 +224,9 @@ impl Server {
             Some(form) => client.post(&url).form(form),
             None => client.get(&url),
         };
-        let answer = request.send().await.with_context(|| format!("asking {url}"))?;
+        let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
         let status = answer.status();
-        let body = answer.bytes().await.with_context(|| format!("reading the answer of {url}"))?;
+        let body = answer.bytes().await.with_context(|| format!("reading the response from {url}"))?;
         if status.is_success() && body.is_empty() {
             return Ok(Value::Null);
         }
@@ -226,13 +235,13 @@ impl Server {
             Ok(answer) if answer["error"].is_string() => bail!("{}", answer["error"].as_str().unwrap_or_default()),
             _ => {
                 let text = String::from_utf8_lossy(&body);
-                bail!("{url} answered {status}: {}", text.trim().chars().take(300).collect::<String>())
+                bail!("{url} returned {status}: {}", text.trim().chars().take(300).collect::<String>())
             }
         }
     }
 }
 
-/// Said once nothing moves.
+/// Printed once no replicas are moving.
 const ALL_SETTLED: &str = "all replicas are where they should be";
 
 impl Copies {
@@ -244,8 +253,8 @@ impl Copies {
 /// Writes to standard output.
 fn say(text: &str) -> anyhow::Result<()> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
-        // Whoever read our output has seen enough (`| head`).
+        // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        outcome => outcome.context("writing the answer"),
+        outcome => outcome.context("writing to standard output"),
     }
 }

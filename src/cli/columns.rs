@@ -1,17 +1,16 @@
-//! Rows of text as aligned columns, and text of others made fit for a terminal.
+//! Column alignment, and escaping of untrusted text for terminals.
 //!
-//! *Invariants:* the first row is the heading; lines have no trailing blanks. A cell stays in its row, whatever it says, and
-//! sends the terminal no commands.
+//! *Invariants:* the first row is the heading; lines have no trailing blanks. A cell cannot break out of its row or
+//! send control sequences to the terminal.
 //!
-//! *Not here:* what the cells say.
+//! *Not here:* cell contents.
 
 use std::borrow::Cow;
 
-/// Text with everything escaped that ends a line, commands a terminal, or changes the order or the look of what stands around
-/// it.
+/// Escapes line breaks, control characters, and characters that reorder or restyle the surrounding text.
 pub(super) fn printable(text: &str) -> Cow<'_, str> {
     let acts = |c: char| {
-        // Marks of direction, separators of lines, and what has no width: none of it can be seen.
+        // Invisible characters: direction marks, line separators and zero-width characters.
         let is_hidden = matches!(
             c,
             '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'

@@ -1,4 +1,4 @@
-//! `metrolith config`: checks a configuration file, or prints the page about all settings.
+//! `metrolith config`: checks a configuration file, or prints the settings reference.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -10,7 +10,6 @@ use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::model::NodeId;
 use crate::store::Bucket;
 
-/// What `config` was told.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -19,11 +18,11 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Read a file as `serve` would, and the rule files that it names, and say what is wrong
+    /// Load a configuration file and its rule files as `serve` would, and report errors
     Check {
-        /// YAML file with settings
+        /// YAML configuration file
         file: PathBuf,
-        /// Print all settings as they would be in force, and where each was set
+        /// Print the effective settings and where each was set
         #[arg(long)]
         print: bool,
     },
@@ -31,7 +30,6 @@ enum Command {
     Docs,
 }
 
-/// Checks or prints.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
@@ -42,7 +40,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             }
             let wrong = |key: &str, what: String| config::Error::Bound { key: key.into(), what };
             let bucket = &loaded.config.bucket;
-            // Opening a directory would make it.
+            // Opening a local bucket would create its directory.
             if !bucket.is_empty() && !bucket.starts_with("file://") {
                 Bucket::open(bucket).map_err(|e| wrong("bucket", e.to_string()))?;
             }

@@ -1,9 +1,9 @@
 //! `metrolith load`: a remote-write load generator.
 //!
-//! *Invariants:* the same `--seed` sends the same series and values. The exit code says whether every sample was
+//! *Invariants:* the same `--seed` sends the same series and values. The exit code reports whether every sample was
 //! acknowledged.
 //!
-//! *Not here:* measuring the server's memory or CPU; any server of the remote-write protocol can be loaded.
+//! *Not here:* measuring the server's memory or CPU; the target can be any remote-write receiver.
 
 pub mod ack_log;
 mod encode;
@@ -34,23 +34,22 @@ pub use stats::Report;
 use stats::Stats;
 use workload::Workload;
 
-/// How long a server may take for the samples of one target.
+/// Timeout of the verification query for one scrape target.
 const ANSWER: Duration = Duration::from_secs(120);
 
 const EXAMPLES: &str = "\
 Examples:
-  metrolith load --series 10000 --duration 5m            like 20 nodes scraped each 15 s, for five minutes
-  metrolith load --series 200000 --scrapes 20 --max-speed  as fast as the server takes it
+  metrolith load --series 10000 --duration 5m            like 20 nodes scraped every 15 s, for five minutes
+  metrolith load --series 200000 --scrapes 20 --max-speed  as fast as the server accepts
   metrolith load --protocol 2 --tenant team-a --json
   metrolith load --url http://a:9009,http://b:9009 --ack-log acks && metrolith load --verify acks
 
 The exit code is 1 if any sample was not acknowledged.";
 
-/// What `load` was told.
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// Servers to load, with commas between them, the next one when one fails; without a path, /api/v1/write is asked
+    /// Comma-separated server URLs; on failure the next one is tried. The path defaults to /api/v1/write
     #[arg(long, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     pub url: String,
     /// Tenant to write as (header X-Scope-OrgID)
@@ -62,37 +61,37 @@ pub struct Args {
     /// Time between two samples of a series
     #[arg(long, default_value = "15s")]
     pub interval: String,
-    /// How long to run, when not told a number of scrapes
+    /// How long to run, unless --scrapes is given
     #[arg(long, default_value = "1m", conflicts_with = "scrapes")]
     pub duration: String,
     /// Number of samples of each series
     #[arg(long)]
     pub scrapes: Option<u64>,
-    /// Send as fast as the server takes it; timestamps still lie --interval apart
+    /// Send as fast as the server accepts; timestamps are still --interval apart
     #[arg(long)]
     pub max_speed: bool,
     /// Timestamp of the first sample, Unix milliseconds [default: now; with --max-speed so that the last is now]
     #[arg(long)]
     pub start_time: Option<i64>,
-    /// Version of remote write, 1 or 2
+    /// Remote-write protocol version, 1 or 2
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     pub protocol: u8,
-    /// Requests on the way at the same time
+    /// Number of concurrent requests
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub concurrency: u64,
     /// Series per request
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub batch: u64,
-    /// Which series and values: the same number sends the same
+    /// Seed for series and values: the same seed sends the same data
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How long a request is sent again before it counts as lost
+    /// How long to retry a request before counting it as lost
     #[arg(long, default_value = "1m")]
     pub retry_for: String,
     /// Record every acknowledged request in this file
     #[arg(long, value_name = "FILE")]
     pub ack_log: Option<PathBuf>,
-    /// Send nothing: ask the (first) server for every sample that this file of --ack-log says was acknowledged
+    /// Instead of writing, check that the first server has every sample recorded in this --ack-log file
     #[arg(long, value_name = "FILE", conflicts_with = "ack_log")]
     pub verify: Option<PathBuf>,
     /// Report as JSON
@@ -100,7 +99,7 @@ pub struct Args {
     pub json: bool,
 }
 
-/// Runs, shows progress and the report; an error if anything was not stored.
+/// Generates load, showing progress and a final report. Fails if any sample was not stored.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     if let Some(log) = &args.verify {
@@ -122,11 +121,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Says what became of the samples that were acknowledged; an error if not all are there.
+/// Verifies the acknowledged samples. Fails if any is missing or wrong.
 async fn check(args: &Args, log: &Path) -> anyhow::Result<()> {
     let url = write_urls(&args.url)?.swap_remove(0);
     let server = url.origin().ascii_serialization();
-    let client = server::client(&args.url)?.timeout(ANSWER).build().context("making the HTTP client")?;
+    let client = server::client(&args.url)?.timeout(ANSWER).build().context("building the HTTP client")?;
     let found = verify::verify(&client, &server, args.tenant.as_deref(), log).await?;
     if found.missing + found.wrong > 0 {
         bail!("{found}");
@@ -135,7 +134,7 @@ async fn check(args: &Args, log: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs to the end or to Ctrl-C and says what it came to.
+/// Generates load until completion or Ctrl-C, and returns the report.
 pub async fn drive(args: Args) -> anyhow::Result<Report> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
@@ -170,7 +169,7 @@ pub async fn drive(args: Args) -> anyhow::Result<Report> {
     Ok(run.stats.report(run.series, clock.monotonic() - began))
 }
 
-/// One line on a terminal, renewed twice a second.
+/// Updates a progress line twice a second if standard error is a terminal.
 async fn progress(run: Arc<Run>) {
     if !std::io::stderr().is_terminal() {
         return;
@@ -188,7 +187,7 @@ async fn progress(run: Arc<Run>) {
 fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
     let positive = |flag: &str, text: &str| match parse_duration_ms(text) {
         Ok(ms) if ms > 0 => Ok(ms),
-        Ok(_) => bail!("--{flag}: must be more than zero"),
+        Ok(_) => bail!("--{flag}: must be greater than zero"),
         Err(error) => bail!("--{flag}: {error}"),
     };
     let interval = positive("interval", &args.interval)?;
@@ -226,7 +225,7 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
             .timeout(Duration::from_secs(30))
             .pool_max_idle_per_host(workers as usize)
             .build()
-            .context("making the HTTP client")?,
+            .context("building the HTTP client")?,
         stats: Stats::default(),
         acks,
         clock,
@@ -234,7 +233,7 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
     })
 }
 
-/// Adds the usual path to URLs without one.
+/// Adds `/api/v1/write` to URLs without a path.
 fn write_urls(list: &str) -> anyhow::Result<Vec<url::Url>> {
     let read = |text: &str| {
         let mut url = url::Url::parse(text).with_context(|| format!("--url {text:?}"))?;

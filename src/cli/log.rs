@@ -1,4 +1,4 @@
-//! `metrolith log`: looks at the write-ahead log of a node that does not run.
+//! `metrolith log`: checks and repairs the write-ahead log of a stopped node.
 //!
 //! *Invariants:* `check` changes nothing. `repair` keeps the damaged log.
 //!
@@ -16,11 +16,10 @@ use crate::node::repair::{Outcome, StoppedLog};
 const EXAMPLES: &str = "\
 Examples:
   metrolith log check --data-dir /var/lib/metrolith
-  metrolith log repair --data-dir /var/lib/metrolith    for a node that is alone; the others of a cluster have copies
+  metrolith log repair --data-dir /var/lib/metrolith    single-node clusters only; elsewhere other nodes have copies
 
-Stop the node before.";
+Stop the node first.";
 
-/// What `log` was told.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -33,13 +32,12 @@ pub struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Say what is damaged, and what is lost with it
+    /// Report damaged parts of the log and the data lost with them
     Check,
-    /// Write a new log of all that is whole
+    /// Write a new log from all intact entries
     Repair,
 }
 
-/// Looks at a log, or repairs it.
 pub fn run(args: Args) -> anyhow::Result<()> {
     keep_files_from_others();
     let mut log = StoppedLog::open(&args.data_dir)?;
@@ -49,15 +47,15 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let checked = log.check()?;
     if log.torn_bytes() > 0 {
         say(&format!(
-            "the last write is not whole: {} bytes at the end. Either the node was killed during it, and nothing of it was \
-             acknowledged, or they are damaged\n",
+            "the last write is incomplete: {} bytes at the end. Either the node was killed before it was \
+             acknowledged, or these bytes are damaged\n",
             log.torn_bytes()
         ))?;
     }
     if log.damage().is_empty() && checked.iter().all(|outcome| outcome.lost == 0) {
         let entries: u64 = checked.iter().map(|outcome| outcome.entries).sum();
         return say(&format!(
-            "the log is whole: {} segments, {} groups, {entries} entries since their snapshots\n",
+            "the log is intact: {} segments, {} groups, {entries} entries since their snapshots\n",
             log.segments(),
             checked.len()
         ));
@@ -71,7 +69,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Command::Check => {
             say(&checked.iter().map(text).collect::<String>())?;
             match log.hindrance() {
-                None => bail!("the log is damaged: `metrolith log repair` keeps what is whole"),
+                None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
                 Some(hindrance) => bail!("the log is damaged, and {hindrance}"),
             }
         }
@@ -80,24 +78,24 @@ pub fn run(args: Args) -> anyhow::Result<()> {
                 tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
             let (outcomes, damaged) = runtime.block_on(log.repair())?;
             say(&outcomes.iter().map(text).collect::<String>())?;
-            say(&format!("repaired. The damaged log is in {}: remove it when you need it no more\n", damaged.display()))
+            say(&format!("repaired. The damaged log is in {}: remove it when no longer needed\n", damaged.display()))
         }
     }
 }
 
-/// A group that has lost something, in a line.
+/// Describes a group's losses in one line; empty if it lost nothing.
 fn text(outcome: &Outcome) -> String {
     let Outcome { group, entries, lost, lost_samples } = outcome;
     match (lost, lost_samples) {
         (0, _) => String::new(),
-        (_, 0) => format!("{group}: {lost} entries are lost, {entries} are whole\n"),
+        (_, 0) => format!("{group}: {lost} entries are lost, {entries} are intact\n"),
         _ => format!(
-            "{group}: {lost} entries are lost, {entries} are whole. {lost_samples} later samples are lost, too: their series \
-             began in the damaged part or after it\n"
+            "{group}: {lost} entries are lost, {entries} are intact. {lost_samples} later samples are also lost: \
+             their series were created in or after the damaged part\n"
         ),
     }
 }
 
 fn say(text: &str) -> anyhow::Result<()> {
-    std::io::stdout().lock().write_all(text.as_bytes()).context("writing the answer")
+    std::io::stdout().lock().write_all(text.as_bytes()).context("writing to standard output")
 }

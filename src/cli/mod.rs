@@ -1,9 +1,17 @@
 //! The subcommands of the `metrolith` program.
 //!
-//! *Invariants:* what a command was asked for goes to standard output, everything said about it to standard error. Exit
-//! codes: 0 done, 1 failed, 2 asked for wrongly; `rules` has those of promtool.
+//! *Invariants:* results go to standard output, diagnostics to standard error. Exit codes: 0 success, 1 failure, 2
+//! invalid usage or configuration; `rules` uses promtool's codes.
 //!
-//! *Not here:* what the commands do with a running node (`node`, `api`).
+//! *Terms:*
+//! - *client command*: calls a running node over HTTP (`query`, `load`, `cluster`, some of `rules`).
+//! - *offline command*: reads files or the bucket directly (`table`, `log`, `config`, the rest of `rules`).
+//!
+//! *Flow:*
+//! 1. [`run`] parses the command line and calls the subcommand's module.
+//! 2. An error is printed on one line, with passwords masked, and mapped to an exit code.
+//!
+//! *Not here:* the server side of the commands (`node`, `api`).
 
 mod about;
 mod cluster;
@@ -26,14 +34,13 @@ const ABOUT: &str = "A clustered long-term store for Prometheus metrics: one bin
 const EXAMPLES: &str = "\
 Examples:
   metrolith serve                                       a node with everything in ./data, on http://127.0.0.1:9009
-  metrolith query 'up'                                  ask it
+  metrolith query 'up'                                  query it
   metrolith query --start -1h --format plot 'rate(metrolith_written_samples_total[5m])'
 
 Point a Prometheus at it:
   remote_write:
     - url: http://127.0.0.1:9009/api/v1/write";
 
-/// The whole command line.
 #[derive(Debug, Parser)]
 #[command(name = "metrolith", version, about = ABOUT, after_help = EXAMPLES, propagate_version = true)]
 pub struct Cli {
@@ -45,29 +52,29 @@ pub struct Cli {
 enum Command {
     /// Run a node
     Serve(serve::Args),
-    /// Ask a running node a PromQL question
+    /// Run a PromQL query against a node
     Query(query::Args),
-    /// Write generated series to a node, and report how it went
+    /// Write generated series to a node and report throughput and latency
     Load(load::Args),
-    /// Look at a cluster, drain or remove its nodes
+    /// Show cluster status, drain or remove nodes
     Cluster(cluster::Args),
-    /// Look at the tables in a bucket, without a node
+    /// Inspect the tables in a bucket, without a node
     Table(table::Args),
-    /// Check the write-ahead log of a node that does not start, and repair it
+    /// Check or repair the write-ahead log of a node that fails to start
     Log(log::Args),
-    /// Check rule files, and test rules
+    /// Check, test, sync and backfill rules
     Rules(rules::Args),
-    /// Check a configuration file, or print the page about all settings
+    /// Check a configuration file, or print the settings reference
     Config(config::Args),
     /// Print the version, and the revision it was built from
     Version,
-    /// Print a script that completes commands: `source <(metrolith completions bash)`
+    /// Print a shell completion script: `source <(metrolith completions bash)`
     Completions(about::CompletionsArgs),
     /// Write manual pages
     Man(about::ManArgs),
 }
 
-/// Runs what the command line asks for.
+/// Parses the command line and runs the subcommand.
 pub fn run() -> ExitCode {
     let outcome = match Cli::parse().command {
         Command::Serve(args) => serve::run(args),
@@ -86,14 +93,14 @@ pub fn run() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
-            // What would fail again. Service managers do not start it anew.
+            // These errors would recur, so exit with the code that service managers do not restart on.
             let is_final = error.is::<crate::config::Error>() || error.is::<crate::node::Refused>();
             ExitCode::from(if is_final { 2 } else { 1 })
         }
     }
 }
 
-/// An error and its causes in one line; a cause that only repeats the line before it is left out.
+/// Formats an error and its causes on one line, skipping causes that repeat the preceding text.
 fn chain(error: &anyhow::Error) -> String {
     let mut line = String::new();
     for cause in error.chain() {

@@ -1,9 +1,9 @@
-//! `metrolith query`: asks a node over the Prometheus API and shows the answer.
+//! `metrolith query`: runs a query over the Prometheus API and prints the result.
 //!
-//! *Invariants:* `--format json` and `csv` carry the values exactly as the server wrote them. What others chose, names and
-//! values of labels, is exact in `json` only: elsewhere it forges no row, commands no terminal, and is no formula.
+//! *Invariants:* `--format json` and `csv` carry values exactly as the server wrote them. Label names and values are
+//! untrusted and exact only in `json`; other formats escape them against row, terminal and formula injection.
 //!
-//! *Not here:* evaluation; any Prometheus-compatible server answers as well.
+//! *Not here:* evaluation; any Prometheus-compatible server works.
 
 mod answer;
 mod grid;
@@ -30,44 +30,43 @@ Examples:
 
 Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds.";
 
-/// How an answer is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// Aligned columns
     Table,
-    /// The server's `data`, indented: the only form that has every label exactly
+    /// The response's `data`, indented; the only format that preserves every label exactly
     Json,
-    /// One line per sample, a column per label; what a spreadsheet would compute gets a ' before it
+    /// One line per sample, one column per label; text that looks like a spreadsheet formula is prefixed with '
     Csv,
-    /// A drawing; asks for the last hour unless told otherwise
+    /// A terminal graph; covers the last hour by default
     Plot,
 }
 
-/// What `query` was told.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// PromQL expression
     expr: String,
-    /// Server to ask; may end in a path before /api/v1. A user may be named in it (https://user:password@host), a token in METROLITH_AUTHORIZATION='Bearer TOKEN'
+    /// Server URL, optionally with a path prefix before /api/v1. To authenticate, use https://user:password@host or set
+    /// METROLITH_AUTHORIZATION='Bearer TOKEN'
     #[arg(long, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     url: String,
-    /// Tenant to ask as (header X-Scope-OrgID)
+    /// Tenant to query as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]
     tenant: Option<String>,
     /// Evaluation time of an instant query [default: now]
     #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "step"])]
     time: Option<String>,
-    /// First moment of a range query [default: an hour before the end]
+    /// Start of a range query [default: an hour before the end]
     #[arg(long, allow_hyphen_values = true)]
     start: Option<String>,
-    /// Last moment of a range query [default: now]
+    /// End of a range query [default: now]
     #[arg(long, allow_hyphen_values = true)]
     end: Option<String>,
-    /// Distance between the steps of a range query, such as 30s [default: about 120 steps]
+    /// Step of a range query, such as 30s [default: about 120 steps]
     #[arg(long)]
     step: Option<String>,
-    /// How to show the answer
+    /// Output format
     #[arg(long, value_enum, default_value = "table")]
     format: Format,
     /// Give up after this long
@@ -75,7 +74,6 @@ pub struct Args {
     timeout: String,
 }
 
-/// Asks and shows.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let timeout = when::duration_ms(&args.timeout).context("--timeout")?;
@@ -96,13 +94,13 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         Format::Plot => plot::draw(&Answer::from_data(&reply.data)?, screen)?,
     };
     match stdout.lock().write_all(text.as_bytes()) {
-        // Whoever read our output has seen enough (`| head`).
+        // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        outcome => outcome.context("writing the answer"),
+        outcome => outcome.context("writing to standard output"),
     }
 }
 
-/// Where the answer is shown.
+/// Width and colour support of the output.
 #[derive(Debug, Clone, Copy)]
 struct Screen {
     width: usize,
@@ -118,7 +116,7 @@ impl Screen {
     }
 }
 
-/// Path and form fields of the question.
+/// Path and form fields of a query request.
 #[derive(Debug, PartialEq)]
 struct Request {
     path: &'static str,
@@ -140,14 +138,14 @@ impl Request {
         let end = at(&args.end, "end", now_ms)?;
         let start = at(&args.start, "start", end - 3_600_000)?;
         if end < start {
-            bail!("--end lies before --start");
+            bail!("--end is before --start");
         }
         let step = match &args.step {
             Some(text) => when::duration_ms(text).context("--step")?,
             None => when::nice_step_ms(end - start),
         };
         if step <= 0 {
-            bail!("--step must be longer than zero");
+            bail!("--step must be greater than zero");
         }
         form.push(("start", when::seconds(start)));
         form.push(("end", when::seconds(end)));
@@ -158,7 +156,7 @@ impl Request {
 
 async fn ask(args: &Args, request: &Request, timeout: Duration) -> anyhow::Result<Vec<u8>> {
     let url = format!("{}/api/v1/{}", args.url.trim_end_matches('/'), request.path);
-    // The server has the same timeout and the better message: give it a moment to say so.
+    // The server has the same timeout and a better error message, so let it time out first.
     let client = server::client(&args.url)?.timeout(timeout + Duration::from_secs(5)).build()?;
     let mut post = client.post(&url).form(&request.form);
     if let Some(tenant) = &args.tenant {
@@ -166,10 +164,10 @@ async fn ask(args: &Args, request: &Request, timeout: Duration) -> anyhow::Resul
     }
     let answer = post.send().await.with_context(|| format!("asking {url}"))?;
     let status = answer.status();
-    let body = answer.bytes().await.with_context(|| format!("reading the answer of {url}"))?;
+    let body = answer.bytes().await.with_context(|| format!("reading the response from {url}"))?;
     if !status.is_success() && serde_json::from_slice::<serde_json::Value>(&body).is_err() {
         let text = String::from_utf8_lossy(&body);
-        bail!("{url} answered {status}: {}", text.trim().chars().take(300).collect::<String>());
+        bail!("{url} returned {status}: {}", text.trim().chars().take(300).collect::<String>());
     }
     Ok(body.to_vec())
 }

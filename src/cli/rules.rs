@@ -1,8 +1,8 @@
-//! `metrolith rules`: checks rule files and runs their tests, as promtool does; compares them with a cluster's.
+//! `metrolith rules`: checks and tests rule files like promtool, and syncs them with a cluster.
 //!
-//! *Invariants:* output and exit codes of `check` and `test` are those of promtool, so that it can be replaced in scripts.
+//! *Invariants:* `check` and `test` have promtool's output and exit codes, so they can replace it in scripts.
 //!
-//! *Not here:* what is wrong with rules (`crate::rules`).
+//! *Not here:* rule validation (`crate::rules`).
 
 mod backfill;
 mod check;
@@ -17,7 +17,6 @@ use clap::ValueEnum;
 
 use crate::promql::ParseOptions;
 
-/// What `rules` was told.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -26,45 +25,45 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Say what is wrong with rule files
+    /// Check rule files for errors
     ///
-    /// Exit codes: 0 all are right, 1 some are not, 3 with --lint-fatal some could be better.
+    /// Exit codes: 0 all are valid, 1 some are invalid, 3 lint findings with --lint-fatal.
     Check(CheckArgs),
-    /// Run tests of rules, in the files that `promtool test rules` reads
+    /// Run rule unit tests in the format of `promtool test rules`
     ///
     /// Exit codes: 0 all passed, 1 some did not.
     Test(TestArgs),
-    /// Show the groups of rules that a cluster was given by its API
+    /// List the rule groups set through a cluster's configuration API
     Ls(ServerArgs),
     /// Show what `sync` would change
     ///
-    /// Exit codes: 0 nothing, 1 something.
+    /// Exit codes: 0 no changes, 1 changes.
     Diff(SyncArgs),
-    /// Give a cluster the groups of these files, and take others away that are in their namespaces
+    /// Upload the rule groups in these files, and delete other groups in their namespaces
     Sync(SyncArgs),
-    /// Evaluate the recording rules of a cluster for the time before they were there
+    /// Evaluate a cluster's recording rules over a past time range
     ///
-    /// Alerting rules are left out. Stored samples stay as they are, so this may be repeated.
+    /// Alerting rules are skipped. Existing samples are not changed, so this is safe to repeat.
     Backfill(BackfillArgs),
 }
 
-/// Which cluster is asked, and as whom.
+/// The target cluster and tenant.
 #[derive(Debug, clap::Args)]
 struct ServerArgs {
-    /// A node of the cluster
+    /// URL of any node of the cluster
     #[arg(long, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = super::server::addresses)]
     url: String,
-    /// Tenant to ask as (header X-Scope-OrgID)
+    /// Tenant to act as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]
     tenant: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
 struct SyncArgs {
-    /// Rule files; the namespace of their groups is what they say (`namespace:`), or their name without its ending
+    /// Rule files; a file's namespace is its `namespace:` field, or else its name without the extension
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// Take away all groups of other namespaces as well
+    /// Also delete all groups in other namespaces
     #[arg(long)]
     all_namespaces: bool,
     #[command(flatten)]
@@ -73,29 +72,29 @@ struct SyncArgs {
 
 #[derive(Debug, clap::Args)]
 struct BackfillArgs {
-    /// When to begin: RFC 3339, unix seconds, or how long ago (-30d)
+    /// Start time: RFC 3339, Unix seconds, or relative to now (-30d)
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     start: String,
-    /// When to end; without it now
+    /// End time [default: now]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     end: Option<String>,
-    /// Only the rules of this file, or namespace of the configuration API
+    /// Only rules in this rule file or configuration API namespace
     #[arg(long)]
     namespace: Option<String>,
-    /// Only the rules of groups of this name
+    /// Only rules in groups with this name
     #[arg(long)]
     group: Option<String>,
     #[command(flatten)]
     server: ServerArgs,
 }
 
-/// How files are read.
+/// Options for parsing rule files.
 #[derive(Debug, Clone, clap::Args)]
 struct Reading {
-    /// Pass over fields that nobody knows
+    /// Ignore unknown fields
     #[arg(long)]
     ignore_unknown_fields: bool,
-    /// Take experimental functions and modifiers
+    /// Allow experimental functions and modifiers
     #[arg(long)]
     experimental: bool,
 }
@@ -110,10 +109,10 @@ impl Reading {
 struct CheckArgs {
     /// Rule files; without any, standard input is read
     files: Vec<PathBuf>,
-    /// What to look for besides errors
+    /// Lint checks to run
     #[arg(long, default_value = "duplicate-rules")]
     lint: Lint,
-    /// Fail for what could be better, too
+    /// Fail on lint findings
     #[arg(long)]
     lint_fatal: bool,
     #[command(flatten)]
@@ -122,11 +121,11 @@ struct CheckArgs {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Lint {
-    /// Everything
+    /// All checks
     All,
-    /// Rules of the same name and labels
+    /// Rules with the same name and labels
     DuplicateRules,
-    /// Nothing
+    /// No checks
     None,
 }
 
@@ -138,17 +137,16 @@ struct TestArgs {
     /// Run only tests whose name matches this regular expression (may be repeated)
     #[arg(long = "run", value_name = "REGEX")]
     run: Vec<String>,
-    /// Show only the lines in which expected and found results differ
+    /// Show only the lines in which expected and actual results differ
     #[arg(long)]
     diff: bool,
-    /// Write the results to this file, too, as JUnit XML
+    /// Also write the results to this file as JUnit XML
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
     #[command(flatten)]
     reading: Reading,
 }
 
-/// Checks or tests.
 pub fn run(args: Args) -> ExitCode {
     match args.command {
         Command::Check(args) => check::run(&args),

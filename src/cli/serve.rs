@@ -1,6 +1,14 @@
-//! `metrolith serve`: reads the configuration and runs a node until it is told to stop.
+//! `metrolith serve`: loads the configuration and runs a node until shutdown.
 //!
-//! *Invariants:* every setting of `config` is a flag here; the list is made from the settings, never repeated.
+//! *Invariants:* every setting has a flag. The flags are generated from the settings, not listed by hand.
+//!
+//! *Terms:*
+//! - *key*: a setting's dotted path; `query.max_samples` has the flag `--query-max-samples`.
+//!
+//! *Flow:*
+//! 1. Restrict the umask, load the configuration and fit its defaults to the container's memory.
+//! 2. Set up logging and raise the open file limit.
+//! 3. Run the node.
 //!
 //! *Not here:* the node (`node`), what the settings mean (`config`).
 
@@ -23,9 +31,9 @@ Examples:
   metrolith serve --data-dir /var/lib/metrolith --http 0.0.0.0:9009 --bucket s3://metrics/prod
   metrolith serve --config metrolith.yaml --log-level debug
 
-Every key of the file is a flag and an environment variable (METROLITH_LOG_LEVEL) of the same name; a flag wins. SIGTERM stops the node in order; kill -9 is safe too.";
+Every configuration key is also a flag and an environment variable (METROLITH_LOG_LEVEL); flags take precedence.
+SIGTERM stops the node gracefully; kill -9 is safe too.";
 
-/// What `serve` was told.
 #[derive(Debug)]
 pub struct Args {
     config: Option<PathBuf>,
@@ -39,12 +47,12 @@ impl clap::Args for Args {
             .long("config")
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
-            .help("YAML file with settings");
+            .help("YAML configuration file");
         let flags = docs::flags().into_iter().map(|(key, flag, help)| {
             let nested = key.contains('.');
             let value = key.rsplit('.').next().unwrap_or(&key).to_uppercase();
             let heading = key.split_once('.').map(|(group, _)| format!("Settings: {group}"));
-            // Prometheus' own name for it, so that its command lines can be kept.
+            // Accept Prometheus' flag names too, so that existing command lines work.
             let alias = match key.as_str() {
                 "query.features" => Some("enable-feature"),
                 "web_config_file" => Some("web.config.file"),
@@ -81,7 +89,7 @@ impl clap::FromArgMatches for Args {
     }
 }
 
-/// Runs a node until it is told to stop.
+/// Runs a node until shutdown.
 pub fn run(args: Args) -> anyhow::Result<()> {
     keep_files_from_others();
     let memory = container::memory_limit();
@@ -97,7 +105,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     if let (Some(bytes), false) = (memory, fitted.is_empty()) {
         let settings = fitted.iter().map(|(name, size)| format!("{name}={size}")).collect::<Vec<_>>().join(" ");
-        tracing::info!(memory = %ByteSize(bytes), settings, "defaults fit into the memory of this container");
+        tracing::info!(memory = %ByteSize(bytes), settings, "reduced defaults to fit the container's memory limit");
     }
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
@@ -105,16 +113,16 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     to_the_end(runtime, node::run(config, telemetry::Root::new()))
 }
 
-/// What the node writes, its log, snapshots, cache and a bucket in a directory, is customers' data: files are made 0640 and
-/// directories 0750, or with less if the umask says so. Libraries write some of them, so it is said to the process.
+/// Restricts new files to 0640 and directories to 0750, or less if the inherited umask is stricter. The log, snapshots,
+/// cache and a local bucket hold customer data. Libraries create some of these files, hence a process-wide umask.
 pub(super) fn keep_files_from_others() {
-    // It is read by being replaced, which nobody can notice yet: there is only this thread.
+    // The umask can only be read by replacing it. That is safe here because no other thread exists yet.
     let inherited = umask(Mode::all());
     umask(inherited | Mode::WGRP | Mode::RWXO);
 }
 
-/// What `work` comes to, after which the process is to end. A query may still be at work on a thread of its own: nothing it does
-/// matters any more, but if it waits for the bucket it panics once the runtime is shut down. So that never is.
+/// Runs `work` and leaks the runtime; the process must exit afterwards. An abandoned query may still be waiting for the
+/// bucket on its own thread, and would panic if the runtime shut down.
 fn to_the_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
     let ended = runtime.block_on(work);
     std::mem::forget(runtime);

@@ -1,13 +1,13 @@
-//! Which server a command asks, and how.
+//! Server URLs and the HTTP client shared by the commands.
 //!
-//! *Invariants:* a server on this machine is asked directly, whatever proxy the environment names.
+//! *Invariants:* requests to loopback servers bypass any proxy set in the environment.
 
 use anyhow::Context;
 use reqwest::ClientBuilder;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use url::{Host, Url};
 
-/// The addresses of `--url`, with commas between them, as people write them: `localhost:9009` is `http://localhost:9009`.
+/// Normalises the comma-separated addresses of `--url`: `localhost:9009` becomes `http://localhost:9009`.
 pub fn addresses(text: &str) -> Result<String, String> {
     let address = |text: &str| {
         let text = text.trim();
@@ -24,10 +24,10 @@ pub fn addresses(text: &str) -> Result<String, String> {
     Ok(text.split(',').map(address).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// Variable with what is said to servers that ask who one is. Users may stand in the URL, too.
+/// Environment variable holding the `Authorization` header. Credentials may also be given in the URL.
 const LOGIN: &str = "METROLITH_AUTHORIZATION";
 
-/// A text in which passwords of URLs are hidden.
+/// Masks the passwords of all URLs in `text`.
 pub fn without_passwords(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;
@@ -47,7 +47,7 @@ pub fn without_passwords(text: &str) -> String {
     shown + rest
 }
 
-/// What a client of these servers is made with.
+/// Returns a client builder with the authorisation and proxy settings for these servers.
 pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     let is_here = |url: &str| match Url::parse(url).ok().as_ref().and_then(Url::host) {
         Some(Host::Domain(name)) => name == "localhost",

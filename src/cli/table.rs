@@ -1,7 +1,7 @@
-//! `metrolith table`: looks at the tables in a bucket, without a node.
+//! `metrolith table`: inspects the tables in a bucket, without a node.
 //!
-//! *Invariants:* only `repair --yes` writes; not even the directory of a bucket that is not there is made. A node may be
-//! writing meanwhile: what is shown is the newest version found when the command began.
+//! *Invariants:* only `repair --yes` writes; a missing bucket directory is not created. Nodes may write concurrently;
+//! the output shows the newest version found when the command started.
 //!
 //! *Not here:* values of samples (`metrolith query`).
 
@@ -32,18 +32,17 @@ Examples:
   metrolith table inspect 1-004-1780272000000-00000002
   metrolith table inspect --bucket s3://metrics/prod --tenant team-1 1-004-1780272000000-00000002
 
-Names of blocks: metrolith table ls --tenant TENANT.";
+To list block names: metrolith table ls --tenant TENANT.";
 
 const REPAIR_EXAMPLES: &str = "\
 Examples:
   metrolith table repair --bucket s3://metrics/prod                        show what other tools wrote, change nothing
   metrolith table repair --bucket s3://metrics/prod --tenant team-1 --yes
 
-Tables are written by Metrolith alone. A tool that does not keep to that (of the tables' protocol: see
-docs/operations.md) replaces history by copies that Metrolith cannot read. The replaced files are still in the
-bucket: this puts them back into the table.";
+Only Metrolith may write to its tables. A tool that ignores this restriction in the table protocol (see
+docs/operations.md) replaces history with copies that Metrolith cannot read. The replaced files are still in the
+bucket, and this command restores them to the table.";
 
-/// What `table` was told.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(subcommand)]
@@ -55,10 +54,10 @@ enum Command {
     /// List the tables of a bucket, or the blocks of one
     #[command(after_help = LS_EXAMPLES)]
     Ls(LsArgs),
-    /// Show what a block is made of: files, columns, series
+    /// Show a block's files, columns and series
     #[command(after_help = INSPECT_EXAMPLES)]
     Inspect(InspectArgs),
-    /// Take back what another Delta tool wrote into tables
+    /// Revert changes that another Delta tool made to tables
     #[command(after_help = REPAIR_EXAMPLES)]
     Repair(RepairArgs),
 }
@@ -67,10 +66,10 @@ enum Command {
 struct RepairArgs {
     #[command(flatten)]
     place: Place,
-    /// Look at this tenant's table only
+    /// Check only this tenant's table
     #[arg(long)]
     tenant: Option<String>,
-    /// Change the tables; without it they are only looked at
+    /// Apply the repair; without this flag nothing is changed
     #[arg(long)]
     yes: bool,
 }
@@ -88,34 +87,32 @@ struct LsArgs {
 struct InspectArgs {
     #[command(flatten)]
     place: Place,
-    /// Whose block it is [default: whoever has one of that name]
+    /// Tenant that owns the block [default: search all tenants]
     #[arg(long)]
     tenant: Option<String>,
     /// Name of the block
     block: String,
 }
 
-/// Where to look and how to answer.
+/// The bucket and the output format.
 #[derive(Debug, clap::Args)]
 struct Place {
     /// Bucket: a directory, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
     #[arg(long, value_name = "URL", default_value = "file://./data/bucket")]
     bucket: String,
-    /// How to show the answer
+    /// Output format
     #[arg(long, value_enum, default_value = "table")]
     format: Format,
 }
 
-/// How an answer is shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// Aligned columns, for people
+    /// Human-readable aligned columns
     Table,
-    /// All figures in plain units: bytes, milliseconds since 1970
+    /// Raw numbers: bytes and Unix milliseconds
     Json,
 }
 
-/// Looks and shows.
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let text = runtime.block_on(async {
@@ -126,13 +123,13 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         }
     })?;
     match std::io::stdout().lock().write_all(text.as_bytes()) {
-        // Whoever read our output has seen enough (`| head`).
+        // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        outcome => outcome.context("writing the answer"),
+        outcome => outcome.context("writing to standard output"),
     }
 }
 
-/// A bucket that exists.
+/// An existing bucket and its tables.
 struct Opened {
     bucket: Bucket,
     tables: Tables,
@@ -141,11 +138,11 @@ struct Opened {
 impl Opened {
     fn new(place: &Place) -> anyhow::Result<Self> {
         let url = &config::bucket_url(&place.bucket).context("--bucket")?;
-        // Opening would make the directory: a node wants that, a reader has the wrong URL.
+        // Opening would create the directory. For a reader, a missing directory means that the URL is wrong.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
             if !dir.is_empty() && !Path::new(&*dir).is_dir() {
-                bail!("no bucket at {url}: there is no such directory; say where it is with --bucket");
+                bail!("no bucket at {url}: there is no such directory; set the location with --bucket");
             }
         }
         let bucket = Bucket::open(url).context("--bucket")?;
@@ -154,25 +151,25 @@ impl Opened {
     }
 
     async fn all(&self) -> anyhow::Result<Vec<TableDir>> {
-        let tables = self.tables.all().await.with_context(|| format!("looking into {}", self.bucket.url()))?;
+        let tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
         if tables.is_empty() {
-            bail!("no tables in bucket {}: nothing was flushed yet, or it is another bucket", self.bucket.url());
+            bail!("no tables in bucket {}: nothing was flushed yet, or the URL is wrong", self.bucket.url());
         }
         Ok(tables)
     }
 
-    /// The table of the tenant of that name.
+    /// Finds a tenant's table by tenant name.
     async fn table_of(&self, name: &str) -> anyhow::Result<TableDir> {
         let known = self.all().await?;
         if let Some(table) = known.iter().find(|table| table.tenant().as_str() == name) {
             return Ok(table.clone());
         }
         let names: Vec<&str> = known.iter().map(|table| table.tenant().as_str()).collect();
-        bail!("no table of tenant {name:?} in bucket {}; there are {}", self.bucket.url(), nearest(name, &names, 10));
+        bail!("no table of tenant {name:?} in bucket {}; tenants: {}", self.bucket.url(), nearest(name, &names, 10));
     }
 }
 
-/// At most `most` of `names`, the most similar first.
+/// Lists up to `limit` of `names`, most similar to `name` first.
 fn nearest(name: &str, names: &[&str], most: usize) -> String {
     let mut scored: Vec<(f64, &str)> =
         names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();

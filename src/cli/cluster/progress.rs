@@ -1,40 +1,38 @@
-//! What a change of the cluster has still to move, and waiting for it.
+//! Reports the progress of a cluster change and waits for it to complete.
 //!
-//! *Invariants:* a terminal shows one line that changes, a log one line at most every [`LOG_EVERY`]. Nothing that is waited for
-//! depends on this command: ended, it changes nothing.
+//! *Invariants:* a terminal shows one line, updated in place; a log gets at most one line per [`POLLS_PER_LOG_LINE`]
+//! polls. The change does not depend on this command and continues if it is interrupted.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use super::view::{Group, View};
 
-/// Time from one look to the next.
 const LOOK: Duration = Duration::from_secs(1);
-/// Looks from one line of a log to the next.
 const LOG_EVERY: u32 = 10;
-/// Looks without an answer in a row after which the wait is given up.
+/// Number of consecutive failed polls to tolerate before giving up.
 const PATIENCE: u32 = 120;
 
-/// What a change comes to.
+/// The state in which a change is complete.
 #[derive(Debug, Clone)]
 pub(super) enum Goal {
     /// A node holds no replicas.
     Empty(String),
     /// All replicas are where they should be.
     Settled,
-    /// Earlier epochs are over.
+    /// No shards of earlier epochs remain.
     Retired,
 }
 
 impl Goal {
-    /// What is missing; `None` once it is reached.
+    /// Describes the remaining work; `None` once the goal is reached.
     pub fn missing(&self, view: &View) -> Option<String> {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;
                 let held = view.shard_groups().filter(|group| group.on().contains(&id)).count();
                 let nowhere = !view.takers().any(|node| node.id != id);
-                let rest = if nowhere { "stay until another node takes replicas" } else { "move to other nodes" };
+                let rest = if nowhere { "stay until another node accepts replicas" } else { "move to other nodes" };
                 (held > 0).then(|| format!("{name} still has replicas of {}, which {rest}", shards(held)))
             }
             Self::Settled => match view.shard_groups().filter(|group| group.moves()).count() {
@@ -55,7 +53,7 @@ fn shards(n: usize) -> String {
     if n == 1 { "1 shard".to_owned() } else { format!("{n} shards") }
 }
 
-/// Waits until nothing is missing, and shows what is.
+/// Polls until the goal is reached, showing the remaining work.
 pub(super) async fn wait(goal: &Goal, mut look: impl AsyncFnMut() -> anyhow::Result<View>) -> anyhow::Result<()> {
     let mut progress = Progress { is_terminal: std::io::stderr().is_terminal(), said: String::new(), looks: 0 };
     let mut failures = 0;
@@ -65,14 +63,14 @@ pub(super) async fn wait(goal: &Goal, mut look: impl AsyncFnMut() -> anyhow::Res
                 failures = 0;
                 goal.missing(&view)
             }
-            // The node that is asked may be restarted meanwhile.
+            // The polled node may be restarting.
             Err(e) if failures < PATIENCE => {
                 failures += 1;
-                Some(format!("waiting for an answer: {e:#}"))
+                Some(format!("waiting for a response: {e:#}"))
             }
             Err(e) => {
                 progress.end();
-                return Err(e.context("gave up waiting; what was asked for goes on"));
+                return Err(e.context("gave up waiting; the change continues in the cluster"));
             }
         };
         let Some(text) = text else {
@@ -98,7 +96,7 @@ impl Progress {
             return;
         }
         let mut out = std::io::stderr().lock();
-        // Whoever reads it may be gone: the wait goes on.
+        // Keep waiting even if standard error is closed.
         let _ = if self.is_terminal { write!(out, "\r\x1b[K{text}") } else { writeln!(out, "{text}") };
         let _ = out.flush();
         self.said = text;
@@ -138,9 +136,9 @@ mod tests {
             missing(&[1, 2], &[1, 2]).as_deref(),
             Some("n2 still has replicas of 1 shard, which move to other nodes")
         );
-        assert_eq!(missing(&[1], &[1, 2]), None, "that it has a replica of meta does not matter");
+        assert_eq!(missing(&[1], &[1, 2]), None, "its meta replica does not count");
         let said = missing(&[2], &[2]).unwrap();
-        assert!(said.ends_with("which stay until another node takes replicas"), "{said}");
+        assert!(said.ends_with("which stay until another node accepts replicas"), "{said}");
         assert_eq!(missing(&[2], &[1]), None, "it was removed");
     }
 
@@ -148,7 +146,7 @@ mod tests {
     fn replicas_are_waited_for_that_move_or_are_about_to() {
         let missing = |settled, members: &[u64]| Goal::Settled.missing(&view(settled, members, &[1, 2]));
         assert_eq!(missing(json!(true), &[1]), None);
-        assert_eq!(missing(Value::Null, &[1]), None, "an earlier release does not say what is about to happen");
+        assert_eq!(missing(Value::Null, &[1]), None, "an earlier release does not report planned moves");
         assert_eq!(missing(json!(false), &[1]).as_deref(), Some("more replicas are about to move"));
         assert_eq!(missing(json!(false), &[2]).as_deref(), Some("replicas of 1 shard are moving"));
         let older = Goal::Retired.missing(&view(Value::Null, &[1], &[1]));

@@ -1,4 +1,4 @@
-//! `metrolith cluster status`: a cluster as text.
+//! Text output of `metrolith cluster status`.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use super::view::{Group, View};
 use crate::cli::columns;
 use crate::raft::GroupId;
 
-/// Shards with too few copies, the cluster, its nodes, its groups.
+/// Formats under-replicated shards, a cluster summary, the nodes and the groups.
 pub(super) fn table(view: &View) -> String {
     let name = |id: Option<u64>| match view.nodes.iter().find(|node| Some(node.id) == id) {
         Some(node) => cell(&node.name),
@@ -19,7 +19,7 @@ pub(super) fn table(view: &View) -> String {
     let _ = write!(out, "cluster {cluster}, {} shards in epoch {}", view.shards, view.epoch);
     let older = view.epochs.len().saturating_sub(1);
     if older > 0 {
-        let _ = write!(out, " ({older} older still drain)");
+        let _ = write!(out, " ({older} older still draining)");
     }
     let _ = writeln!(out, ", {} replicas wanted", view.replication);
     out.push_str(&view.levels());
@@ -30,7 +30,7 @@ pub(super) fn table(view: &View) -> String {
     for node in &view.nodes {
         let leads = view.groups.iter().filter(|group| group.leader == Some(node.id)).count();
         let meta = if node.votes_in_meta { "voter" } else { "learner" };
-        // What it is meant to do is of little use while nobody hears of it.
+        // Being unreachable matters more than the node's administrative status.
         let status = if node.is_silent() { "silent" } else { &node.status };
         let mut row = vec![cell(&node.name), node.id.to_string(), cell(&node.zone), cell(status)];
         row.extend([meta.to_owned(), node.replicas.to_string(), leads.to_string()]);
@@ -59,7 +59,7 @@ fn heading<const N: usize>(words: [&str; N]) -> Vec<String> {
     words.map(str::to_owned).to_vec()
 }
 
-/// A text as it stands; a dash for none.
+/// Returns the text, or a dash if it is empty.
 fn cell(text: &str) -> String {
     if text.is_empty() { "–" } else { text }.to_owned()
 }
@@ -88,7 +88,7 @@ mod tests {
             ],
         });
         let expected = "\
-cluster c1, 1 shards in epoch 2 (1 older still drain), 1 replicas wanted
+cluster c1, 1 shards in epoch 2 (1 older still draining), 1 replicas wanted
 protocol level 1
 
 NODE  ID  ZONE  STATUS    META     REPLICAS  LEADS  GRPC    HTTP  VERSION  LEVEL

@@ -1,8 +1,8 @@
-//! What `/api/v1/cluster` says, of nodes of this and of earlier releases: those leave fields out.
+//! The response of `/api/v1/cluster`. Nodes of earlier releases omit some fields.
 //!
-//! *Invariants:* pure. Where nobody knows who is in a group, it is taken to have the replicas it should have.
+//! *Invariants:* no I/O. A group whose membership is unknown is assumed to match its placement.
 //!
-//! *Not here:* asking (`cli::cluster`), tables (`table`).
+//! *Not here:* requests (`cli::cluster`), tables (`table`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -15,7 +15,7 @@ use crate::meta::placement::copies::{self, Shards, Shortage};
 use crate::meta::protocol;
 use crate::model::{Epoch, ShardId};
 
-/// A cluster as one of its nodes tells it.
+/// The cluster status as reported by one node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(super) struct View {
@@ -24,9 +24,9 @@ pub(super) struct View {
     pub shards: u32,
     pub replication: u32,
     pub protocol_level: Option<u32>,
-    /// Whether nothing moves or is about to.
+    /// Whether no replica moves are running or planned.
     pub settled: Option<bool>,
-    /// Shards that take and answer nothing, and why.
+    /// Shards that serve neither writes nor reads, with the reason.
     unavailable: Option<String>,
     pub epochs: Vec<serde::de::IgnoredAny>,
     pub nodes: Vec<Node>,
@@ -53,7 +53,7 @@ pub(super) struct Node {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Group {
-    /// Its id, as a text.
+    /// The group id, in decimal.
     pub group: String,
     pub epoch: Option<u64>,
     pub shard: Option<u32>,
@@ -82,7 +82,7 @@ impl Node {
         protocol::release_of(&self.version)
     }
 
-    /// A server that knows nothing of levels shows the version as it was announced.
+    /// The node's protocol level. A server that predates levels leaves it in the version string.
     pub fn level(&self) -> u32 {
         self.protocol_level.unwrap_or_else(|| protocol::level_of(&self.version))
     }
@@ -140,7 +140,7 @@ impl View {
         self.nodes.iter().filter(|node| node.takes_replicas())
     }
 
-    /// Shards that are not available or have too few copies on nodes that answer, and why; empty if there are none.
+    /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
     pub fn shortages(&self) -> String {
         let wanted = copies::wanted(self.replication);
         let silent: BTreeMap<u64, &str> =
@@ -165,19 +165,19 @@ impl View {
         let takers = self.takers().count();
         if !missed.is_empty() {
             let missed = missed.into_iter().collect::<Vec<_>>().join(", ");
-            let _ = writeln!(out, "  These nodes have copies and do not answer: {missed}");
+            let _ = writeln!(out, "  These nodes hold copies but are unreachable: {missed}");
         }
         match wanted.saturating_sub(takers) {
-            0 => out.push_str("  Other nodes take more, a few shards at a time\n"),
+            0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
-                let _ = writeln!(out, "  For {wanted} copies {wanted} nodes have to take replicas: {missing} more");
+                let _ = writeln!(out, "  {wanted} copies need {wanted} active nodes: add {missing} more");
             }
         }
         out.push('\n');
         out
     }
 
-    /// What servers of earlier releases do not refuse: shards that have fewer copies once these nodes hold none.
+    /// Returns the shards that would lose copies without these nodes. Servers of earlier releases do not check this.
     pub fn shortage_without(&self, gone: &[String]) -> Option<Shortage> {
         let gone: BTreeSet<u64> = gone.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let takers = self.takers().filter(|node| !gone.contains(&node.id)).count();
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn nodes_that_hold_the_protocol_level_back_are_named() {
-        // As a server of revision 6f0d784 shows them.
+        // The format returned by a server of revision 6f0d784.
         let node = |name: &str, version: &str| json!({"name": name, "version": version});
         let levels = |b: &str, c: &str| {
             view(json!({"nodes": [node("a", "0.1.0+level.1"), node("b", b), node("c", c)]})).levels()
@@ -238,13 +238,13 @@ mod tests {
     fn shards_with_shortages_are_named_with_the_reason() {
         let all: Option<&[u64]> = Some(&[1, 2, 3]);
         assert_eq!(cluster([all; 4], 0).shortages(), "");
-        assert_eq!(cluster([None; 4], 0).shortages(), "", "nobody knows who is in them");
+        assert_eq!(cluster([None; 4], 0).shortages(), "", "their membership is unknown");
         let said = cluster([all, Some(&[1]), Some(&[1]), Some(&[2, 3])], 0).shortages();
         let expected = "\
 Too few copies:
   1 of 3: shards 1-2 of epoch 1
   2 of 3: shard 3 of epoch 1
-  Other nodes take more, a few shards at a time
+  Copies are being added on other nodes, a few shards at a time
 
 ";
         assert_eq!(said, expected);
@@ -252,8 +252,8 @@ Too few copies:
         let expected = "\
 Too few copies:
   2 of 3: shards 0-3 of epoch 1
-  These nodes have copies and do not answer: n2
-  For 3 copies 3 nodes have to take replicas: 1 more
+  These nodes hold copies but are unreachable: n2
+  3 copies need 3 active nodes: add 1 more
 
 ";
         assert_eq!(said, expected);

@@ -1,12 +1,12 @@
-//! The record of every acknowledged request, for a checker that asks the server for the samples afterwards.
+//! A log of acknowledged requests, used to verify their samples afterwards.
 //!
-//! *Invariants:* a line is written, and handed to the operating system, after the acknowledgement and before the next
-//! request of the same series: what is in the file was acknowledged, what is not may have been.
+//! *Invariants:* a line reaches the operating system after the acknowledgement and before the next request for the same
+//! series. Every logged request was acknowledged; an unlogged one may have been.
 //!
-//! *Not here:* the values (`Workload::value` of the seed in the first line).
+//! *Not here:* sample values (`Workload::value` derives them from the seed in the first line).
 //!
-//! The format is text. First line: `metrolith-load 1 seed=SEED`; then one line per request, `FROM TO T`: series FROM up to
-//! but without TO each have the sample of the timestamp T (milliseconds).
+//! The format is text. The first line is `metrolith-load 1 seed=SEED`. Each further line, `FROM TO T`, is one request
+//! with a sample at timestamp T (milliseconds) for each series in `FROM..TO` (TO excluded).
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -20,23 +20,22 @@ const MAGIC: &str = "metrolith-load 1 seed=";
 /// One acknowledged request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
-    /// Its series.
     pub series: Range<u64>,
-    /// The timestamp of their samples, milliseconds.
+    /// Timestamp of the samples, in milliseconds.
     pub t: i64,
 }
 
-/// A file being written.
+/// An ack log open for appending.
 pub struct AckLog(File);
 
 impl AckLog {
-    /// Creates the file, or continues it when it is of the same seed.
+    /// Creates the file, or appends to an existing one with the same seed.
     pub fn open(path: &Path, seed: u64) -> anyhow::Result<Self> {
         let context = || format!("opening ack log {}", path.display());
         if path.exists() {
             let (before, _) = read(path)?;
             if before != seed {
-                bail!("ack log {} is of seed {before}, not {seed}", path.display());
+                bail!("ack log {} has seed {before}, not {seed}", path.display());
             }
             return Ok(Self(File::options().append(true).open(path).with_context(context)?));
         }
@@ -45,19 +44,18 @@ impl AckLog {
         Ok(Self(file))
     }
 
-    /// Adds an acknowledged request.
     pub fn write(&mut self, ack: &Ack) -> std::io::Result<()> {
         self.0.write_all(format!("{} {} {}\n", ack.series.start, ack.series.end, ack.t).as_bytes())
     }
 }
 
-/// Reads a file: its seed and what was acknowledged, in order.
+/// Returns the file's seed and its acknowledgements, in order.
 pub fn read(path: &Path) -> anyhow::Result<(u64, Vec<Ack>)> {
     let file = File::open(path).with_context(|| format!("opening ack log {}", path.display()))?;
     let mut lines = BufReader::new(file).lines();
     let first = lines.next().transpose()?.unwrap_or_default();
     let seed = first.strip_prefix(MAGIC).and_then(|seed| seed.parse().ok());
-    let seed = seed.with_context(|| format!("{} is no ack log: {first:?}", path.display()))?;
+    let seed = seed.with_context(|| format!("{} is not an ack log: {first:?}", path.display()))?;
     let mut acks = Vec::new();
     for (number, line) in lines.enumerate() {
         let line = line?;

@@ -1,6 +1,6 @@
-//! Write requests of a workload, encoded by hand into reused buffers: the generator must cost less than what it measures.
+//! Encodes write requests by hand into reused buffers, so that the generator costs less than the server it measures.
 //!
-//! *Invariants:* what is written decodes to the workload's labels and values (tested through `ingest::decode`).
+//! *Invariants:* the output decodes to the workload's labels and values (tested through `ingest::decode`).
 //!
 //! *Not here:* HTTP (`sender`).
 
@@ -21,14 +21,14 @@ pub struct Encoder {
     series: Vec<u8>,
     timeseries: Vec<u8>,
     snappy: snap::raw::Encoder,
-    /// 2.0: symbols that every request has, encoded.
+    /// Remote write 2.0: the encoded symbols common to all requests.
     symbols: Vec<u8>,
     symbol_count: u32,
-    /// 2.0: for each slot of a block, what its labels refer to.
+    /// Remote write 2.0: the label references of each slot of a block.
     references: Vec<Vec<(u32, Reference)>>,
 }
 
-/// What a label's value refers to.
+/// A label value: a common symbol or a field of the target.
 #[derive(Clone, Copy)]
 enum Reference {
     Symbol(u32),
@@ -36,7 +36,6 @@ enum Reference {
 }
 
 impl Encoder {
-    /// An encoder of requests of `workload`.
     pub fn new(protocol: Protocol, workload: &Workload) -> Self {
         let mut numbers = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
@@ -100,7 +99,7 @@ impl Encoder {
         let (mut pod, mut fields) = (String::new(), [0u32; FIELDS]);
         let mut refs = Vec::new();
         workload.visit(range, |i, slot, target| {
-            // A target's instance is unlike any other's: a new one needs new symbols.
+            // The instance label is unique per target, and each new target needs its own symbols.
             if target.field(Field::Instance) != pod {
                 pod.clear();
                 pod.push_str(target.field(Field::Instance));
@@ -124,7 +123,7 @@ impl Encoder {
             series.clear();
             bytes_field(series, 1, &refs);
             sample(series, workload.value(i, t), t);
-            // Metadata: the type.
+            // Metadata with only the metric type.
             series.extend_from_slice(&[0x2a, 2, 0x08, slot.kind as u8]);
             bytes_field(timeseries, 5, series);
         });
@@ -132,7 +131,7 @@ impl Encoder {
     }
 }
 
-/// Field 2 of a series in both versions.
+/// Appends a sample, which is field 2 of a series in both protocol versions.
 fn sample(series: &mut Vec<u8>, v: f64, t: i64) {
     series.extend_from_slice(&[0x12, 10 + varint_len(t as u64) as u8, 0x09]);
     series.extend_from_slice(&v.to_le_bytes());

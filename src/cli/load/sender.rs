@@ -1,9 +1,9 @@
-//! Sends the batches of a run: each worker its own series, in order of time, retrying until told to stop.
+//! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
 //! *Invariants:* a worker sends the next batch only when the last one was acknowledged or given up, so a series' samples
 //! arrive in order. An acknowledgement is in the ack log before the next request goes out.
 //!
-//! *Not here:* what is sent (`workload`, `encode`), counting (`stats`).
+//! *Not here:* request contents (`workload`, `encode`), counters (`stats`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,17 +24,15 @@ use super::workload::Workload;
 use crate::env::Clock;
 use crate::ingest::decode::Protocol;
 
-/// What all workers share.
+/// State shared by all workers.
 pub struct Run {
-    /// Where to: one of them.
+    /// Write endpoints; one is used at a time.
     pub urls: Vec<Url>,
-    /// Which one, counted on.
+    /// Index of the current URL, modulo their number.
     pub turn: AtomicUsize,
     /// Value of `X-Scope-OrgID`.
     pub tenant: Option<String>,
-    /// Version of remote write.
     pub protocol: Protocol,
-    /// What is sent.
     pub workload: Workload,
     /// Number of series.
     pub series: u64,
@@ -42,40 +40,35 @@ pub struct Run {
     pub batch: u64,
     /// Number of workers.
     pub workers: u64,
-    /// Timestamp of the first scrape, milliseconds.
+    /// Timestamp of the first scrape, in milliseconds.
     pub start: i64,
-    /// Distance of scrapes, milliseconds.
+    /// Scrape interval in milliseconds.
     pub interval: i64,
     /// Number of scrapes.
     pub scrapes: u64,
-    /// Whether scrapes wait for their time.
+    /// Whether scrapes are paced in real time.
     pub paced: bool,
-    /// How long a request is tried again.
+    /// How long a request is retried.
     pub retry_for: Duration,
-    /// Connections.
     pub client: reqwest::Client,
-    /// Counters.
     pub stats: Stats,
-    /// The record of acknowledgements.
     pub acks: Option<Mutex<AckLog>>,
-    /// The time.
     pub clock: Arc<dyn Clock>,
     /// Set to end the run early.
     pub stop: AtomicBool,
 }
 
-/// What became of one attempt.
 enum Attempt {
-    /// Stored, but for this many samples.
+    /// Stored, except for this many rejected samples.
     Acked(u64),
-    /// Refused for good.
+    /// Permanently rejected, with the reason.
     Refused(String),
-    /// Worth another attempt, after what the server asked for.
+    /// A retryable failure, with the reason and the server's `Retry-After`.
     Again(String, Option<Duration>),
 }
 
 impl Run {
-    /// One worker: its share of the batches of every scrape.
+    /// Runs one worker, which sends its share of each scrape's batches.
     pub async fn work(self: Arc<Self>, worker: u64) -> anyhow::Result<()> {
         let mut encoder = Encoder::new(self.protocol, &self.workload);
         let batches = self.series.div_ceil(self.batch);
@@ -106,7 +99,7 @@ impl Run {
         if passed > due + self.interval {
             self.stats.late();
         }
-        // In short pieces, so that the end of the run is noticed.
+        // Sleep in short steps to notice `stop` promptly.
         let mut left = due - passed;
         while left > 0 && !self.stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(left.min(200) as u64)).await;
@@ -139,7 +132,7 @@ impl Run {
                 return Ok(());
             }
             self.stats.retried(&why);
-            // Another one may be better off.
+            // Try the next server.
             self.turn.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(asked.unwrap_or(pause).min(self.retry_for)).await;
             pause = (pause * 2).min(Duration::from_secs(5));
@@ -174,7 +167,7 @@ impl Run {
         match (status, written) {
             (StatusCode::TOO_MANY_REQUESTS, _) => Attempt::Again(why, asked),
             (status, _) if status.is_server_error() => Attempt::Again(why, asked),
-            // Part of it was stored, and the server says how much.
+            // A partial write: the server reports how many samples it stored.
             (StatusCode::BAD_REQUEST, Some(written)) if written > 0 => {
                 self.stats.note(&why);
                 Attempt::Acked(samples - written.min(samples))
@@ -188,7 +181,7 @@ fn written_samples(headers: &HeaderMap) -> Option<u64> {
     headers.get("X-Prometheus-Remote-Write-Samples-Written")?.to_str().ok()?.parse().ok()
 }
 
-/// The innermost cause: `connection refused` says more than "error sending request".
+/// Returns the innermost cause: "connection refused" is more useful than "error sending request".
 fn root_cause(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {

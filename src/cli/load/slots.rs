@@ -1,8 +1,8 @@
-//! What a scrape target exposes: metrics as node_exporter and an HTTP service in Kubernetes have them.
+//! The series of a scrape target, modelled on node_exporter and an HTTP service in Kubernetes.
 //!
-//! *Invariants:* labels of a [`Slot`] are sorted by name and distinct; the list is the same in every run.
+//! *Invariants:* the labels of a [`SeriesSlot`] are sorted by name and distinct; the list is the same in every run.
 //!
-//! *Not here:* values (`workload`), the wire (`encode`).
+//! *Not here:* values (`workload`), the wire format (`encode`).
 
 use crate::model::METRIC_NAME;
 
@@ -18,7 +18,7 @@ pub(super) enum Field {
     Service,
 }
 
-/// Number of [`Field`]s.
+/// Number of [`TargetField`]s.
 pub(super) const FIELDS: usize = 7;
 
 /// Where a label's value comes from.
@@ -28,23 +28,28 @@ pub(super) enum Text {
     Of(Field),
 }
 
-/// How the values of a series move.
+/// How the values of a series change over time.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Shape {
-    /// Events counted, at most this many per second.
+    /// An event counter with this maximum rate per second.
     Count(f64),
-    /// Seconds counted, two decimals, at most this many per second.
+    /// A counter of seconds with two decimals and this maximum rate per second.
     Seconds(f64),
-    /// Bytes in pages around this many.
+    /// A gauge of bytes in whole pages, of about this size.
     Bytes(f64),
-    /// A ratio or a load with three decimals, up to this much.
+    /// A ratio or load average with three decimals and this maximum.
     Level(f64),
-    /// Always this.
     Constant(f64),
-    /// Observations at or below the bound that this share of them fulfils, at most this many per second.
-    Bucket { rate: f64, share: f64 },
-    /// Sum of observations of this mean, at most this many per second.
-    Sum { rate: f64, mean: f64 },
+    /// A histogram bucket that counts `share` of at most `rate` observations per second.
+    Bucket {
+        rate: f64,
+        share: f64,
+    },
+    /// The sum of at most `rate` observations per second with the given mean.
+    Sum {
+        rate: f64,
+        mean: f64,
+    },
 }
 
 /// One series of a target.
@@ -52,9 +57,9 @@ pub(super) enum Shape {
 pub(super) struct Slot {
     pub(super) labels: Vec<(&'static str, Text)>,
     pub(super) shape: Shape,
-    /// Series of one histogram share it, so that buckets, sum and count belong together.
+    /// Shared by the series of one histogram, so that its buckets, sum and count are consistent.
     pub(super) group: u32,
-    /// Number of the declared type in remote write.
+    /// The metric type, as numbered in remote write.
     pub(super) kind: i32,
 }
 
@@ -90,7 +95,7 @@ impl List {
         self.slots.push(Slot { labels, shape, group: self.group, kind });
     }
 
-    /// A metric of its own, not part of a histogram.
+    /// Adds a series that is not part of a histogram.
     fn single(&mut self, kind: i32, metric: &str, own: &[(&'static str, &str)], shape: Shape) {
         self.group += 1;
         self.add(kind, metric, own, shape);

@@ -1,4 +1,4 @@
-//! Counts and latencies of a load run, shared by its workers, and the report made of them.
+//! Counters and latencies shared by the workers of a load run, and the final report.
 //!
 //! *Invariants:* a sample is counted once: acknowledged, rejected, or lost.
 //!
@@ -40,7 +40,7 @@ impl Latencies {
         self.max = self.max.max(micros);
     }
 
-    /// The latency that this share of requests did not exceed, milliseconds (at most 3 % too high).
+    /// Returns the latency quantile `q` in milliseconds, at most 3 % too high.
     fn quantile_ms(&self, q: f64) -> f64 {
         let rank = (self.count as f64 * q).ceil() as u64;
         let mut seen = 0;
@@ -71,7 +71,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// A request of `samples` was acknowledged, `rejected` of them refused for good.
+    /// Records an acknowledged request of `samples`, of which `rejected` were permanently rejected.
     pub fn acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
         self.acked.fetch_add(samples - rejected, Ordering::Relaxed);
         self.rejected.fetch_add(rejected, Ordering::Relaxed);
@@ -80,19 +80,19 @@ impl Stats {
         self.latencies.lock().add(latency);
     }
 
-    /// A request of `samples` was given up.
+    /// Records an abandoned request of `samples`.
     pub fn lost(&self, samples: u64, why: &str) {
         self.lost.fetch_add(samples, Ordering::Relaxed);
         self.error(why);
     }
 
-    /// A request failed and is sent again.
+    /// Records a failed request that will be retried.
     pub fn retried(&self, why: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);
         self.error(why);
     }
 
-    /// A scrape began after the next one was due.
+    /// Records a scrape that began after the next one was due.
     pub fn late(&self) {
         self.late.fetch_add(1, Ordering::Relaxed);
     }
@@ -101,12 +101,12 @@ impl Stats {
         self.first_error.lock().get_or_insert_with(|| why.to_owned());
     }
 
-    /// Keeps the text of a refusal.
+    /// Records the error message of a partial rejection.
     pub fn note(&self, why: &str) {
         self.error(why);
     }
 
-    /// One line for a terminal; `before` is what was acknowledged `since` ago.
+    /// Returns the progress line and the acknowledged sample count. `before` is that count as of `since` ago.
     pub fn line(&self, series: u64, before: u64, since: Duration) -> (String, u64) {
         let acked = self.acked.load(Ordering::Relaxed);
         let rate = (acked - before) as f64 / since.as_secs_f64().max(1e-3);
@@ -119,7 +119,6 @@ impl Stats {
         (line, acked)
     }
 
-    /// What the run came to.
     pub fn report(&self, series: u64, elapsed: Duration) -> Report {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let latencies = self.latencies.lock();
@@ -146,43 +145,37 @@ impl Stats {
     }
 }
 
-/// Latencies of acknowledged requests, retries included, milliseconds.
+/// Latencies of acknowledged requests in milliseconds, including retries.
 #[derive(Debug, Clone, Serialize)]
 pub struct Quantiles {
-    /// Half of them.
     pub p50: f64,
-    /// Nine of ten.
     pub p90: f64,
-    /// 99 of 100.
     pub p99: f64,
-    /// The longest.
     pub max: f64,
 }
 
-/// What a run came to.
+/// The result of a load run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// Series written.
     pub series: u64,
-    /// Length of the run.
+    /// Duration of the run.
     pub seconds: f64,
     /// Samples the server acknowledged.
     pub samples_acked: u64,
-    /// Samples the server refused for good.
+    /// Samples the server rejected permanently.
     pub samples_rejected: u64,
     /// Samples given up after retries.
     pub samples_lost: u64,
     /// Acknowledged samples per second.
     pub samples_per_second: f64,
-    /// Requests acknowledged.
+    /// Number of acknowledged requests.
     pub requests: u64,
     /// Requests that had to be sent again.
     pub retries: u64,
-    /// Scrapes that began after the next one was due: the load was more than what got through.
+    /// Scrapes that began after the next one was due, because throughput was below the requested load.
     pub late_scrapes: u64,
     /// Compressed bytes of acknowledged requests.
     pub bytes_sent: u64,
-    /// How long requests took.
     pub latency_ms: Quantiles,
     /// Text of the first error, if there was any.
     pub first_error: Option<String>,

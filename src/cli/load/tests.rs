@@ -1,4 +1,4 @@
-//! Runs against a real HTTP server that decodes what it gets and fails where it is told to.
+//! Load runs against a real HTTP server that decodes requests and injects failures.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -23,10 +23,10 @@ struct Cli {
 struct Server {
     /// Labels and timestamp of every stored sample, with its value.
     stored: Mutex<BTreeMap<(String, i64), f64>>,
-    /// What it does not tell of what is stored.
+    /// Number of stored samples to omit from query results.
     forgets: usize,
     requests: AtomicUsize,
-    /// Every n-th request is answered 503 before anything is stored; 0 is never.
+    /// Every n-th request fails with 503 before anything is stored; 0 disables this.
     fail_each: usize,
     refuse_all: bool,
 }
@@ -54,7 +54,7 @@ async fn write(State(server): State<Arc<Server>>, headers: HeaderMap, body: Byte
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// Answers every query with all that is stored of a target.
+/// Returns all stored samples of the queried target.
 async fn query(State(server): State<Arc<Server>>, body: String) -> String {
     let instance = body.split("%22").nth(1).unwrap().replace("%3A", ":");
     let mut found = BTreeMap::<String, Vec<(f64, String)>>::new();
@@ -77,7 +77,7 @@ async fn what_was_acknowledged_can_be_verified() {
     let log = dir.path().join("acks");
     let flags = ["--series", "900", "--scrapes", "3", "--batch", "64", "--ack-log", log.to_str().unwrap()];
     let (server, _) = against(Server::default(), &flags).await;
-    // Continued by a run with larger requests, whose ranges are others.
+    // Simulate a second run with larger batches, and so different ranges, appending to the log.
     let t = ack_log::read(&log).unwrap().1[0].t;
     AckLog::open(&log, 1).unwrap().write(&ack_log::Ack { series: 0..900, t }).unwrap();
     let mut said = Vec::new();

@@ -1,9 +1,9 @@
-//! Asks a server for everything that a run had acknowledged.
+//! Queries a server for every sample acknowledged during a load run.
 //!
-//! *Invariants:* every sample is compared bit for bit, and so is what is there without an acknowledgement: it may only be what was
-//! on its way when the run ended. Equal data give an equal digest, whichever node is asked.
+//! *Invariants:* every sample is compared bit for bit. That includes unacknowledged samples, which can only come from
+//! requests in flight when the run ended. Equal data give an equal digest on every node.
 //!
-//! *Not here:* what was acknowledged (`ack_log`), which values there are (`workload`).
+//! *Not here:* the record of acknowledgements (`ack_log`), expected values (`workload`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,21 +20,20 @@ use super::workload::Workload;
 use crate::cli::columns::printable;
 use crate::model::Labels;
 
-/// Targets that are asked for at the same time.
+/// Number of targets queried concurrently.
 const AT_ONCE: usize = 4;
 
-/// What was found.
 #[derive(Default)]
 pub struct Verdict {
-    /// Series that something was acknowledged of.
+    /// Series with at least one acknowledged sample.
     pub series: u64,
-    /// Samples that are there.
+    /// Samples returned by the server.
     pub samples: u64,
-    /// Samples that were acknowledged and are not there.
+    /// Samples that were acknowledged but not returned.
     pub missing: u64,
-    /// Samples that are there twice, or with another value, or that nobody sent.
+    /// Samples that are duplicated, have the wrong value, or were never sent.
     pub wrong: u64,
-    /// The first of those, in words.
+    /// Description of the first missing or wrong sample.
     first: Option<String>,
     digest: Xxh3,
 }
@@ -56,7 +55,7 @@ impl Verdict {
         self.first.get_or_insert_with(what);
     }
 
-    /// Compares the samples of a series, in milliseconds, with those acknowledged.
+    /// Compares the samples of a series with the acknowledged ones. Timestamps are in milliseconds.
     fn compare(&mut self, workload: &Workload, i: u64, found: &[(i64, f64)], acked: &[&BTreeSet<i64>]) {
         let labels = || workload.labels(i);
         let mut there = BTreeSet::new();
@@ -93,7 +92,7 @@ struct Found {
     values: Vec<(f64, String)>,
 }
 
-/// Asks `server` for all that the log says.
+/// Checks that `server` has every sample in the ack log.
 pub async fn verify(
     client: &reqwest::Client,
     server: &str,
@@ -105,7 +104,8 @@ pub async fn verify(
         bail!("nothing was acknowledged according to {}", log.display());
     };
     let (workload, acked) = (Workload::new(seed), by_series(acks));
-    // The series of a target are asked for together. One is in several ranges if the log was continued with another --batch.
+    // Query the series of a target together. A series is in several ranges if runs with different --batch sizes shared
+    // the log.
     let mut targets = BTreeMap::<String, BTreeMap<u64, Vec<&BTreeSet<i64>>>>::new();
     for (range, times) in &acked {
         workload.visit(range.0..range.1, |i, _, target| {
@@ -128,7 +128,7 @@ pub async fn verify(
     Ok(verdict)
 }
 
-/// When something of each range of series was acknowledged.
+/// Groups acknowledged timestamps by series range.
 fn by_series(acks: Vec<Ack>) -> BTreeMap<(u64, u64), BTreeSet<i64>> {
     let mut all = BTreeMap::<_, BTreeSet<i64>>::new();
     for Ack { series, t } in acks {
@@ -137,7 +137,7 @@ fn by_series(acks: Vec<Ack>) -> BTreeMap<(u64, u64), BTreeSet<i64>> {
     all
 }
 
-/// The samples of a range selector, by the labels of their series.
+/// Evaluates a range selector and returns its samples by label set.
 async fn ask(
     client: &reqwest::Client,
     server: &str,
@@ -151,12 +151,12 @@ async fn ask(
     if let Some(tenant) = tenant {
         post = post.header("X-Scope-OrgID", tenant);
     }
-    let answer = post.send().await.with_context(|| format!("asking {url}"))?;
+    let answer = post.send().await.with_context(|| format!("requesting {url}"))?;
     let (status, body) = (answer.status(), answer.text().await.with_context(|| format!("reading from {url}"))?);
     if !status.is_success() {
-        bail!("{url} answered {status}: {}", body.chars().take(300).collect::<String>());
+        bail!("{url} returned {status}: {}", body.chars().take(300).collect::<String>());
     }
-    let reply: Reply = serde_json::from_str(&body).with_context(|| format!("reading what {url} answered"))?;
+    let reply: Reply = serde_json::from_str(&body).with_context(|| format!("parsing the response from {url}"))?;
     let samples = |values: Vec<(f64, String)>| -> anyhow::Result<Vec<(i64, f64)>> {
         values.into_iter().map(|(seconds, v)| Ok(((seconds * 1e3).round() as i64, v.parse()?))).collect()
     };

@@ -1,7 +1,7 @@
 //! The series of a load run and their values: pure functions of (seed, series, time), so that a reader can verify them.
 //!
 //! *Invariants:* series `i` has the same labels and values in every run with the same seed, whatever the number of
-//! series. Counters never fall between two whole seconds, but for the restart of their process every seven days.
+//! series. Counters never decrease between whole seconds, except for a simulated restart every seven days.
 //!
 //! *Not here:* sending (`sender`).
 
@@ -15,13 +15,13 @@ use crate::model::Labels;
 
 /// Pods per machine.
 const PODS: usize = 4;
-/// How long a process lives, seconds.
+/// Lifetime of a simulated process, in seconds.
 const LIFETIME: i64 = 7 * 86_400;
 
 /// All series of a run.
 pub struct Workload {
     seed: u64,
-    /// A machine and its pods, series by series: the target's place in the block, and the slot.
+    /// The series of one machine and its pods, each as the target's index in the block and the slot.
     block: Vec<(u32, Slot)>,
 }
 
@@ -46,7 +46,6 @@ impl Target {
 }
 
 impl Workload {
-    /// The workload of `seed`.
     pub fn new(seed: u64) -> Self {
         let mut block: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
         for pod in 1..=PODS as u32 {
@@ -70,9 +69,9 @@ impl Workload {
         let own = self.draw(number, slot.group.into(), 0);
         let noise = unit(self.draw(number, slot.group.into(), t as u64));
         let age = (t.div_euclid(1000) + (own % LIFETIME as u64) as i64).rem_euclid(LIFETIME) as f64;
-        // What happened up to now: an even rate of the series' own, and within a second by chance.
+        // Events so far: a constant per-series rate, with up to one second of jitter.
         let events = |rate: f64| ((age + noise) * rate * (0.1 + 0.9 * unit(own.rotate_left(20)))).floor();
-        // Slow waves of a period of the series' own, and noise on top.
+        // A slow wave with a per-series period, plus noise.
         let wave = || (age / (600.0 + 3000.0 * unit(own.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
         match slot.shape {
             Shape::Count(rate) => events(rate),
@@ -95,7 +94,7 @@ impl Workload {
         }
     }
 
-    /// All slots of a block, for tables made once.
+    /// All slots of a block, for precomputed tables.
     pub(super) fn block(&self) -> impl Iterator<Item = &Slot> {
         self.block.iter().map(|(_, slot)| slot)
     }
@@ -114,7 +113,7 @@ impl Workload {
         xxh3_64_with_seed(&bytes, self.seed)
     }
 
-    /// Writes the label values of a target, unless they are those of the last one.
+    /// Fills in the label values of target `number`, unless `target` already holds them.
     fn describe(&self, number: u64, target: &mut Target) {
         if target.number.replace(number) == Some(number) {
             return;
@@ -142,7 +141,7 @@ impl Workload {
     }
 }
 
-/// A number from 0 to 1.
+/// Maps a hash to a number in `0..1`.
 fn unit(hash: u64) -> f64 {
     (hash >> 11) as f64 / (1u64 << 53) as f64
 }

@@ -1,6 +1,6 @@
-//! An answer of the Prometheus API as data.
+//! Parses query responses of the Prometheus API.
 //!
-//! *Invariants:* values stay the text the server sent, so that nothing is lost in showing them.
+//! *Invariants:* values stay as the text the server sent, so printing them loses no precision.
 
 use anyhow::{Context, bail};
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cli::columns::printable;
 
-/// The envelope of an answer that worked.
+/// The contents of a successful response.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub data: Value,
@@ -23,19 +23,18 @@ pub(super) struct Point {
     pub value: String,
 }
 
-/// One series of an answer; labels sorted, the metric's name first.
+/// One series of a result. Labels are sorted, with the metric name first.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Series {
     pub labels: Vec<(String, String)>,
     pub points: Vec<Point>,
 }
 
-/// What came back.
 #[derive(Debug, PartialEq)]
 pub(super) struct Answer {
     /// One point each, or several if `ranged`.
     pub series: Vec<Series>,
-    /// Whether it answers a range query.
+    /// Whether the result is a matrix.
     pub ranged: bool,
 }
 
@@ -54,10 +53,10 @@ struct Envelope {
     infos: Vec<String>,
 }
 
-/// Reads the envelope; an error of the server becomes ours, in its words.
+/// Parses the response envelope. A server error is returned with the server's message.
 pub(super) fn parse(body: &[u8]) -> anyhow::Result<Reply> {
     let envelope: Envelope =
-        serde_json::from_slice(body).context("the server's answer is not of the Prometheus API")?;
+        serde_json::from_slice(body).context("the response is not in the Prometheus API format")?;
     if envelope.status != "success" {
         bail!("the server refused ({}): {}", envelope.error_type, envelope.error);
     }
@@ -96,7 +95,7 @@ impl Answer {
                 let points = vec![Point { seconds, value }];
                 Ok(Self { series: vec![Series { labels: Vec::new(), points }], ranged: false })
             }
-            other => bail!("the server answered with a result of the unknown type {other:?}"),
+            other => bail!("the server returned the unknown result type {other:?}"),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Answers in columns: aligned for people, comma-separated for programs.
+//! Formats query results as aligned tables or CSV.
 //!
 //! *Invariants:* values appear as the server wrote them; a missing value is an empty cell in CSV and `–` in a table.
 
@@ -8,8 +8,8 @@ use super::answer::{Answer, Series};
 use super::when;
 use crate::cli::columns::{aligned, printable};
 
-/// Aligned columns. An instant answer has a row per series and a column per label; a range answer a row per step and a
-/// column per series, in as many blocks as the width asks for.
+/// Formats an aligned table. An instant result has a row per series and a column per label. A range result has a row
+/// per step and a column per series, split into blocks that fit `width`.
 pub(super) fn table(answer: &Answer, width: usize) -> String {
     if answer.series.is_empty() {
         return "no series\n".to_owned();
@@ -36,7 +36,7 @@ fn ranged(answer: &Answer, width: usize) -> String {
     for (at, series) in answer.series.iter().enumerate() {
         out.push_str(&format!("{:>4}  {}\n", format!("#{}", at + 1), series.name()));
     }
-    // Milliseconds as key: seconds come as floats.
+    // Keyed by milliseconds, because seconds are floats.
     let mut steps: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (at, series) in answer.series.iter().enumerate() {
         for point in &series.points {
@@ -93,8 +93,8 @@ fn label<'s>(series: &'s Series, name: &str) -> &'s str {
     series.labels.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
 }
 
-/// A CSV field after RFC 4180, on one line. A spreadsheet takes for a formula what begins like one, so that a label could fetch a
-/// page or start a program: a `'` makes it text. Numbers stay numbers.
+/// Formats an RFC 4180 field on one line. Text that starts like a formula is prefixed with `'`, so that a label cannot
+/// make a spreadsheet fetch a URL or run a program. Numbers are unchanged.
 fn field(text: &str) -> String {
     const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
     let is_formula = text.starts_with(FORMULA) && text.chars().count() > 1 && text.parse::<f64>().is_err();

@@ -1,6 +1,6 @@
-//! An answer drawn in the terminal: braille dots, axes, and a legend.
+//! Plots a query result in the terminal with braille dots, axes and a legend.
 //!
-//! *Invariants:* a drawing is never wider than the screen. Without colours series are told apart by their letters.
+//! *Invariants:* a plot is never wider than the screen. Without colour, letters distinguish the series.
 //!
 //! *Not here:* tables (`grid`).
 
@@ -9,24 +9,24 @@ use anyhow::bail;
 use super::answer::Answer;
 use super::{Screen, when};
 
-/// Rows of the drawing; each is four dots high.
+/// Height of the plot in rows of four dots each.
 const ROWS: usize = 16;
-/// Series drawn; the rest is only counted.
+/// Further series are counted but not drawn.
 const MOST_SERIES: usize = 10;
-/// ANSI foreground colours, told apart on dark and on light.
+/// ANSI foreground colours that are distinguishable on dark and light backgrounds.
 const COLOURS: [u8; 6] = [36, 33, 32, 35, 34, 31];
 
-/// Series as points, and the box they lie in.
+/// The points of each series, and their bounding box.
 struct Scene {
     lines: Vec<Vec<(f64, f64)>>,
     x: (f64, f64),
     y: (f64, f64),
 }
 
-/// Draws the answer of a range query.
+/// Plots the result of a range query.
 pub(super) fn draw(answer: &Answer, screen: Screen) -> anyhow::Result<String> {
     if !answer.ranged {
-        bail!("only a range can be drawn: give --start, or leave out --time");
+        bail!("only range queries can be plotted: pass --start, or omit --time");
     }
     let Some(scene) = Scene::of(answer) else {
         return Ok("nothing to draw: no series with finite values\n".to_owned());
@@ -79,7 +79,7 @@ impl Scene {
             all.fold(None, |span: Option<(f64, f64)>, v| Some(span.map_or((v, v), |(lo, hi)| (lo.min(v), hi.max(v)))))
         };
         let (x, y) = (span(|p| p.0)?, span(|p| p.1)?);
-        // A flat line is drawn in the middle; half of each end keeps the difference of huge ones finite.
+        // Centre a flat line. Padding by half its magnitude keeps the span finite for huge values.
         let y = if y.0 == y.1 { (y.0 - y.0.abs().max(1.0) / 2.0, y.1 + y.1.abs().max(1.0) / 2.0) } else { y };
         Some(Self { lines, x, y })
     }
@@ -112,7 +112,7 @@ struct Cell {
 
 struct Canvas {
     columns: usize,
-    /// Dots; otherwise letters.
+    /// Whether to draw braille dots instead of letters.
     braille: bool,
     cells: Vec<Cell>,
 }

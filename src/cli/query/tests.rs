@@ -1,4 +1,4 @@
-//! The query command over canned answers.
+//! Tests of the query command with canned responses.
 
 use serde_json::json;
 

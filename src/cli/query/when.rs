@@ -1,13 +1,13 @@
-//! Moments and durations as people type them.
+//! Parses and formats command-line times and durations.
 
 use anyhow::{Context, anyhow};
 
 use crate::model::time::parse_duration_ms;
 
-/// Steps a range query without `--step` has at most.
+/// Maximum number of steps in a range query without `--step`.
 const STEPS: i64 = 120;
 
-/// A moment, milliseconds: `now`, `-1h`, `now-1h`, `now+5m`, RFC 3339, or Unix seconds.
+/// Parses `now`, `-1h`, `now-1h`, `now+5m`, RFC 3339 or Unix seconds into Unix milliseconds.
 pub(crate) fn parse_ms(text: &str, now_ms: i64) -> anyhow::Result<i64> {
     let wrong = || anyhow!("expected now, -1h, 2026-06-01T12:00:00Z or Unix seconds, got {text:?}");
     let relative = text.strip_prefix("now").unwrap_or(text);
@@ -30,7 +30,7 @@ pub(crate) fn parse_ms(text: &str, now_ms: i64) -> anyhow::Result<i64> {
     Ok(moment.as_millisecond())
 }
 
-/// A duration, milliseconds: `30s` or a number of seconds.
+/// Parses a duration such as `30s`, or a number of seconds, into milliseconds.
 pub(super) fn duration_ms(text: &str) -> anyhow::Result<i64> {
     match text.parse::<f64>() {
         Ok(seconds) if seconds.is_finite() && seconds.abs() < 9e12 => Ok((seconds * 1000.0).round() as i64),
@@ -38,12 +38,12 @@ pub(super) fn duration_ms(text: &str) -> anyhow::Result<i64> {
     }
 }
 
-/// Seconds as the API takes them.
+/// Formats milliseconds as decimal seconds for the API.
 pub(crate) fn seconds(ms: i64) -> String {
     format!("{}{}.{:03}", if ms < 0 { "-" } else { "" }, ms.abs() / 1000, ms.abs() % 1000)
 }
 
-/// A round step that gives a range no more than [`STEPS`] of them.
+/// Returns a round step that divides the range into at most [`MAX_DEFAULT_STEPS`] steps.
 pub(super) fn nice_step_ms(range_ms: i64) -> i64 {
     const NICE_S: [i64; 14] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200];
     let least = range_ms / STEPS;
@@ -51,7 +51,7 @@ pub(super) fn nice_step_ms(range_ms: i64) -> i64 {
     nice.unwrap_or_else(|| (least / 7_200_000 + 1) * 7_200_000)
 }
 
-/// `2026-06-01 12:00:00`, with milliseconds where there are any; UTC.
+/// Formats a UTC time as `2026-06-01 12:00:00`, with milliseconds if they are non-zero.
 pub(super) fn show(seconds: f64) -> String {
     let ms = (seconds * 1000.0).round() as i64;
     match jiff::Timestamp::from_millisecond(ms) {

@@ -1,8 +1,8 @@
-//! `rules backfill`: has a cluster record the past of its rules, and shows how far it is.
+//! `rules backfill`: starts a backfill of recording rules and shows its progress.
 //!
-//! *Invariants:* the job is that of the node that was asked. It goes on if this program ends.
+//! *Invariants:* the job runs on the node that received the request, and continues if this command exits.
 //!
-//! *Not here:* what the job does (`crate::alerting::backfill`).
+//! *Not here:* the job itself (`crate::alerting::backfill`).
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -19,10 +19,9 @@ use crate::cli::query::when;
 use crate::cli::server::client;
 use crate::env::{Clock, SystemClock};
 
-/// How often to ask how far it is.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Begins the job and waits until it is over.
+/// Starts the job and waits for it to finish.
 pub fn backfill(args: &BackfillArgs) -> ExitCode {
     finish(run(async {
         let now_ms = SystemClock::new().now_ms();
@@ -39,18 +38,18 @@ pub fn backfill(args: &BackfillArgs) -> ExitCode {
         let given = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
         let begun = ask(args, Method::POST, &given.collect::<Vec<_>>().join("&")).await?;
         let (id, mut shown) = (begun["id"].clone(), String::new());
-        eprintln!("job {} records {} rules; it goes on if this program ends", text(&id), begun["rules"]);
+        eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), begun["rules"]);
         loop {
             let jobs = ask(args, Method::GET, "").await?;
             let job = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == id));
-            let job = job.context("the node does not know the job any more: it has started anew, so repeat this")?;
+            let job = job.context("the node restarted and lost the job: run this command again")?;
             match text(&job["state"]) {
                 "waiting" | "running" => {}
                 "done" => {
                     println!("{} samples stored, {} refused", job["samples"], job["refused"]);
                     if let Some(why) = job["failure"].as_str() {
                         eprintln!(
-                            "{} evaluations failed and have no samples, the last one: {}",
+                            "{} evaluations failed and produced no samples; last error: {}",
                             job["failed"],
                             printable(why)
                         );
@@ -60,7 +59,7 @@ pub fn backfill(args: &BackfillArgs) -> ExitCode {
                 state => bail!("the job is {state}: {}", printable(text(&job["error"]))),
             }
             let (done, rules, to) = (&job["rulesDone"], &job["rules"], text(&job["evaluatedTo"]));
-            let line = format!("{done} of {rules} rules, the next one up to {to}; {} samples", job["samples"]);
+            let line = format!("{done} of {rules} rules done, current rule at {to}; {} samples", job["samples"]);
             if line != shown && !to.is_empty() {
                 eprintln!("{line}");
                 shown = line;
@@ -80,11 +79,11 @@ async fn ask(args: &BackfillArgs, method: Method, query: &str) -> anyhow::Result
     if let Some(tenant) = &args.server.tenant {
         request = request.header("X-Scope-OrgID", tenant);
     }
-    let answer = request.send().await.with_context(|| format!("ask {url}"))?;
+    let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
     let (status, body) = (answer.status(), answer.text().await?);
     let mut answer: Value = serde_json::from_str(&body).unwrap_or_default();
     if !status.is_success() {
-        bail!("{url} answers {status}: {}", printable(answer["error"].as_str().unwrap_or(&body)));
+        bail!("{url} returned {status}: {}", printable(answer["error"].as_str().unwrap_or(&body)));
     }
     Ok(answer["data"].take())
 }

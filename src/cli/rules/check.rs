@@ -1,4 +1,4 @@
-//! `rules check`.
+//! `rules check`: validates and lints rule files.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -8,10 +8,9 @@ use super::super::columns::printable;
 use super::{CheckArgs, Lint};
 use crate::rules::file::{FileOptions, RuleFile, read};
 
-/// Exit code where rules could be better.
+/// Exit code for lint findings with `--lint-fatal`.
 const LINT_FAILED: u8 = 3;
 
-/// Checks all files.
 pub fn run(args: &CheckArgs) -> ExitCode {
     let (mut has_errors, mut has_findings) = (false, false);
     let files: Vec<(String, std::io::Result<String>)> = match args.files.is_empty() {
@@ -60,7 +59,7 @@ pub fn run(args: &CheckArgs) -> ExitCode {
 
 type Identity = (String, BTreeMap<String, String>);
 
-/// Names and labels that several rules have.
+/// Returns the name and labels of each rule that duplicates another.
 fn duplicates(file: &RuleFile) -> Vec<Identity> {
     let mut seen: BTreeMap<Identity, usize> = BTreeMap::new();
     for (group, rule) in file.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule))) {

@@ -1,36 +1,34 @@
-//! Results of tests as JUnit XML, which CI systems read.
+//! Writes test results as JUnit XML for CI systems.
 
 /// The tests of a file.
 #[derive(Debug, Default)]
 pub struct Suite {
-    /// In the order of the file.
+    /// The tests, in file order.
     pub cases: Vec<Case>,
-    /// Why none of them was run.
+    /// The error that prevented the tests from running.
     pub error: Option<String>,
 }
 
-/// A test.
 #[derive(Debug)]
 pub struct Case {
-    /// May be empty.
+    /// Empty for an unnamed test.
     pub name: String,
-    /// What was not as expected.
     pub failures: Vec<String>,
 }
 
 impl Suite {
-    /// A file that cannot be read.
+    /// A suite for a file that could not be loaded.
     pub fn broken(why: String) -> Self {
         Self { cases: Vec::new(), error: Some(why) }
     }
 
-    /// Everything that was not as expected.
+    /// All test failures, and the suite's error if it has one.
     pub fn failures(&self) -> impl Iterator<Item = &String> {
         self.cases.iter().flat_map(|case| &case.failures).chain(&self.error)
     }
 }
 
-/// Text for XML. Characters that it cannot hold are replaced.
+/// Escapes text for XML, replacing characters that XML does not allow.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -47,7 +45,7 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// The document about all files.
+/// Builds the XML report for all files.
 pub fn xml(suites: &[(String, Suite)]) -> String {
     let mut out = String::from("<testsuites>\n");
     for (name, suite) in suites {

@@ -1,9 +1,9 @@
-//! Rules of a cluster, by its configuration API.
+//! Lists and syncs a cluster's rules through its configuration API.
 //!
-//! *Invariants:* nothing is sent unless all files are right. Groups that are equal are not sent. None is taken away while the cluster
-//! refuses another.
+//! *Invariants:* nothing is sent unless all files are valid. Unchanged groups are not sent. If the cluster rejects any
+//! group, none is deleted.
 //!
-//! *Not here:* rule files of the nodes themselves, which the API does not show.
+//! *Not here:* the nodes' own rule files, which the API does not expose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -23,7 +23,7 @@ use crate::rules::written::WrittenGroup;
 type Groups = BTreeMap<(String, String), Group>;
 
 fn options() -> FileOptions {
-    // The cluster says whether it has what is experimental.
+    // Accept experimental syntax here; the cluster checks whether it is enabled.
     FileOptions { knows_mimir: true, parse: ParseOptions::all(), ..FileOptions::default() }
 }
 
@@ -44,7 +44,7 @@ pub fn list(args: &ServerArgs) -> ExitCode {
     }))
 }
 
-/// Makes the groups of a cluster those of files, or shows what that would change.
+/// Syncs the cluster's rule groups with the files, or only prints the changes.
 pub fn sync(args: &SyncArgs, only_shows: bool) -> ExitCode {
     finish(run(async {
         let (server, (namespaces, wanted)) = (Server::new(&args.server)?, groups_of(args)?);
@@ -70,8 +70,8 @@ pub fn sync(args: &SyncArgs, only_shows: bool) -> ExitCode {
         }
         let gone: Vec<_> = there.keys().filter(|key| !wanted.contains_key(key)).collect();
         if refused > 0 {
-            // A refused group may be one of these under its new name.
-            bail!("{refused} groups are refused, so {} others stay that are in no file", gone.len());
+            // A rejected group may be one of these under a new name.
+            bail!("{refused} groups were rejected, so {} groups that are in no file were not deleted", gone.len());
         }
         for key in gone {
             if !only_shows {
@@ -100,7 +100,7 @@ fn show_difference(before: &Group, after: &Group) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The namespaces of the files, and what they say.
+/// Reads the files and returns their namespaces and groups.
 fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, Groups)> {
     let (mut namespaces, mut groups) = (BTreeSet::new(), Groups::new());
     for path in &args.files {
@@ -111,19 +111,19 @@ fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, Groups)> {
         namespaces.insert(namespace.clone());
         for group in file.groups {
             if group.rules.is_empty() {
-                eprintln!("{}: group {:?} has no rules and is left out", path.display(), group.name);
+                eprintln!("{}: group {:?} has no rules and is skipped", path.display(), group.name);
                 continue;
             }
             let key = (namespace.clone(), group.name.clone());
             if let Some(twice) = groups.insert(key, group) {
-                bail!("{}: another file has a group {:?} of this namespace", path.display(), twice.name);
+                bail!("{}: another file has a group {:?} in this namespace", path.display(), twice.name);
             }
         }
     }
     Ok((namespaces, groups))
 }
 
-/// The cluster has understood a request, and does not do it.
+/// The cluster rejected a request as invalid (400 or 422).
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);
@@ -138,7 +138,7 @@ impl<'a> Server<'a> {
         Ok(Self { args, client: client(&args.url)?.build()? })
     }
 
-    /// Asks; the answer, or `None` if there is no such thing.
+    /// Sends a request and returns the response body, or `None` on 404.
     async fn ask(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
         let mut url = format!("{}/prometheus/config/v1/rules", self.args.url.trim_end_matches('/'));
         for part in path {
@@ -152,26 +152,26 @@ impl<'a> Server<'a> {
         if let Some(body) = body {
             request = request.header("Content-Type", "application/yaml").body(body);
         }
-        let answer = request.send().await.with_context(|| format!("ask {url}"))?;
+        let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
         let (status, text) = (answer.status(), answer.text().await?);
         match status {
             StatusCode::NOT_FOUND => Ok(None),
             status if status.is_success() => Ok(Some(text)),
             status => {
-                let why = format!("{url} answers {status}: {}", printable(&text));
+                let why = format!("{url} returned {status}: {}", printable(&text));
                 let is_refused = matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
                 Err(if is_refused { Refused(why).into() } else { anyhow::Error::msg(why) })
             }
         }
     }
 
-    /// Sets a group.
+    /// Creates or replaces a group.
     async fn set(&self, namespace: &str, group: &Group) -> anyhow::Result<()> {
         let body = serde_json::to_string(&WrittenGroup::from(group))?;
         self.ask(Method::POST, &[namespace], Some(body)).await.map(drop)
     }
 
-    /// The groups that the cluster was given.
+    /// Fetches the groups set through the API.
     async fn groups(&self) -> anyhow::Result<Groups> {
         let Some(text) = self.ask(Method::GET, &[], None).await? else { return Ok(Groups::new()) };
         let all: BTreeMap<String, Vec<serde_json::Value>> =
@@ -179,7 +179,7 @@ impl<'a> Server<'a> {
         let mut groups = Groups::new();
         for (namespace, found) in all {
             for group in found {
-                // JSON is YAML.
+                // JSON is valid YAML.
                 let group = read_group(&group.to_string(), options()).map_err(anyhow::Error::msg)?;
                 groups.insert((namespace.clone(), group.name.clone()), group);
             }

@@ -1,4 +1,4 @@
-//! `rules test`.
+//! `rules test`: runs rule unit tests.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -80,14 +80,14 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<Suite,
     Ok(Suite { cases: cases.collect(), error: None })
 }
 
-/// The files that a pattern of a test file names, which is relative to it.
+/// Expands a glob pattern relative to the test file.
 fn matching(test_file: &Path, pattern: &str) -> Result<Vec<std::path::PathBuf>, String> {
     let beside = test_file.parent().unwrap_or(Path::new("")).join(pattern);
     let found = glob::glob(&beside.to_string_lossy()).map_err(|e| format!("{pattern}: {e}"))?;
     found.map(|path| path.map_err(|e| e.to_string())).collect()
 }
 
-/// The lines of a failure in which expected and found results differ, with `-` and `+`.
+/// Returns the lines of a failure that differ, marked `-` (expected) and `+` (actual).
 fn difference(failure: &str) -> String {
     let Some((head, (want, got))) =
         failure.split_once("exp:").and_then(|(head, rest)| Some((head, rest.split_once("got:")?)))

@@ -1,6 +1,6 @@
-//! `metrolith table inspect`: what one block is made of.
+//! `metrolith table inspect`: the files, columns and series of one block.
 //!
-//! *Invariants:* of the data files only footers and the series file are fetched.
+//! *Invariants:* only the series file and the footers of the data files are fetched.
 //!
 //! *Not here:* adding up a footer (`block::sizes`), finding the bucket (`cli::table`).
 
@@ -18,12 +18,11 @@ use crate::cli::columns::{aligned, printable};
 use crate::model::{TenantId, TimeRange};
 use crate::store::catalog::Block;
 
-/// Metrics named in a table.
+/// Number of metrics listed in table output.
 const METRICS_SHOWN: usize = 10;
-/// Blocks named when one is not found.
+/// Number of similar names suggested when a block is not found.
 const NAMES_SHOWN: usize = 3;
 
-/// Everything said about a block.
 #[derive(Debug, Serialize)]
 struct Report {
     block: String,
@@ -78,7 +77,7 @@ pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
     }
 }
 
-/// The block of that name; several tenants may have one, as their series of a shard are flushed together.
+/// Finds a block by name. Several tenants may use the same name, because a shard flushes all tenants together.
 async fn find(opened: &Opened, args: &InspectArgs) -> anyhow::Result<(TenantId, Arc<Block>)> {
     let tables = match &args.tenant {
         Some(name) => vec![opened.table_of(name).await?],
@@ -100,11 +99,11 @@ async fn find(opened: &Opened, args: &InspectArgs) -> anyhow::Result<(TenantId, 
             names.sort();
             names.dedup();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            bail!("no block {:?}; near to it: {}", args.block, nearest(&args.block, &names, NAMES_SHOWN))
+            bail!("no block {:?}; similar names: {}", args.block, nearest(&args.block, &names, NAMES_SHOWN))
         }
         _ => {
             let tenants: Vec<&str> = found.iter().map(|(tenant, _)| tenant.as_str()).collect();
-            bail!("block {:?} is there for tenants {}: say whose with --tenant", args.block, tenants.join(", "))
+            bail!("block {:?} exists for tenants {}: choose one with --tenant", args.block, tenants.join(", "))
         }
     }
 }
@@ -157,7 +156,7 @@ impl Report {
         say("series", format!("{} of {} metrics", self.series, self.metrics.len()));
         say("samples", self.samples.to_string());
         say("size", format!("{}, {} bytes/sample", units::bytes(self.bytes), units::per(self.bytes, self.samples)));
-        // Figures in one column of texts: kept to the left.
+        // This column mixes numbers and text, so it is left-aligned.
         let mut out = String::new();
         for row in &rows {
             let _ = writeln!(out, "{:<8} {}", row[0], printable(&row[1]));

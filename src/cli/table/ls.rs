@@ -1,6 +1,6 @@
 //! `metrolith table ls`: tables of a bucket, blocks of a table.
 //!
-//! *Invariants:* figures come from the catalog alone; no data file is opened.
+//! *Invariants:* all statistics come from the catalog; no data file is opened.
 //!
 //! *Not here:* what is inside a block (`cli::table::inspect`).
 
@@ -15,17 +15,16 @@ use crate::store::TableSnapshot;
 use crate::store::catalog::Block;
 use crate::store::layout::TableDir;
 
-/// Tables read at a time.
+/// Number of tables read concurrently.
 const TABLES_IN_FLIGHT: usize = 8;
 
-/// A line about a table.
 #[derive(Debug, Serialize)]
 struct TableLine {
     tenant: String,
     version: Option<u64>,
     blocks: usize,
     files: usize,
-    /// Series of every block together: one that lives for three blocks counts three times.
+    /// Sum of the blocks' series counts: a series in three blocks counts three times.
     block_series: u64,
     samples: u64,
     bytes: u64,
@@ -33,7 +32,6 @@ struct TableLine {
     last_ms: Option<i64>,
 }
 
-/// A line about a block.
 #[derive(Debug, Serialize)]
 struct BlockLine {
     block: String,

@@ -1,7 +1,7 @@
-//! `metrolith table repair`: finds what other tools wrote into tables, and takes it back.
+//! `metrolith table repair`: finds and reverts commits that other tools made to tables.
 //!
-//! *Invariants:* nothing changes without `--yes`, and nothing of a table whose replaced files are gone: it would lose the
-//! copies as well.
+//! *Invariants:* nothing changes without `--yes`. A table whose replaced files are gone is never changed, because it
+//! would lose the copies too.
 
 use anyhow::bail;
 use serde::Serialize;
@@ -11,14 +11,14 @@ use crate::cli::columns::printable;
 use crate::store::catalog::foreign::{self, Foreign};
 use crate::store::layout::TableDir;
 
-/// A table that another tool wrote.
+/// A table that another tool has written to.
 #[derive(Debug, Serialize)]
 struct Found {
     tenant: String,
     commits: Vec<Commit>,
-    /// Files that these commits added: copies of history that nothing reads once they are taken back.
+    /// Files added by these commits: copies of history that are unused once the commits are reverted.
     added_files: Vec<String>,
-    /// Files of ours that they removed and that are gone from the bucket.
+    /// Metrolith files that these commits removed and that are no longer in the bucket.
     lost_files: Vec<String>,
     taken_back: bool,
 }
@@ -56,7 +56,7 @@ async fn repair(opened: &Opened, dir: &TableDir, foreign: Foreign, yes: bool) ->
     if yes && let Some(first) = foreign.lost.first() {
         bail!(
             "the table of tenant {} cannot be repaired: {} files that another tool removed from it are gone from the \
-             bucket, the first is {first}. Put them back from a backup, then repeat this",
+             bucket, the first is {first}. Restore them from a backup and run this command again",
             dir.tenant(),
             foreign.lost.len()
         );
@@ -83,7 +83,7 @@ impl Found {
         }
         text += &match (self.taken_back, self.lost_files.len()) {
             (true, _) => format!(
-                "  taken back; {} files of theirs are left in the bucket and may be deleted. Restart nodes that run\n",
+                "  taken back; {} files they added remain in the bucket and can be deleted. Restart running nodes\n",
                 self.added_files.len()
             ),
             (false, 0) => "  nothing was changed: take these versions back with --yes\n".to_owned(),

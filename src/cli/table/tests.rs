@@ -1,4 +1,4 @@
-//! The commands over a bucket with two tenants, written as a flush writes it.
+//! Tests of the table commands on a two-tenant bucket, written as a flush would write it.
 
 use std::path::Path as FsPath;
 
@@ -163,16 +163,16 @@ async fn what_is_not_there_is_said_with_what_is() {
     let url = bucket(&dir.path().join("b"), &["team-a", "team-b"]).await;
     let missing = format!("file://{}/missing", dir.path().display());
     assert!(error(&["ls", "--bucket", &missing]).await.contains("there is no such directory"));
-    assert!(!dir.path().join("missing").exists(), "a reader made a bucket");
+    assert!(!dir.path().join("missing").exists(), "a reader created a bucket");
     assert!(table(&["ls", "--bucket", "ftp://x"]).await.is_err());
     let empty = format!("file://{}", tempfile::tempdir_in(dir.path()).unwrap().keep().display());
     assert!(error(&["ls", "--bucket", &empty]).await.starts_with("no tables in bucket"));
     let said = error(&["ls", "--bucket", &url, "--tenant", "team-x"]).await;
-    assert!(said.contains("no table of tenant \"team-x\"") && said.ends_with("there are team-a, team-b"), "{said}");
+    assert!(said.contains("no table of tenant \"team-x\"") && said.ends_with("tenants: team-a, team-b"), "{said}");
     let said = error(&["inspect", "--bucket", &url, "1-003-1780272000000-0000000"]).await;
-    assert!(said.ends_with(&format!("near to it: {BLOCK}")), "{said}");
+    assert!(said.ends_with(&format!("similar names: {BLOCK}")), "{said}");
     let said = error(&["inspect", "--bucket", &url, BLOCK]).await;
-    assert!(said.contains("tenants team-a, team-b: say whose with --tenant"), "{said}");
+    assert!(said.contains("tenants team-a, team-b: choose one with --tenant"), "{said}");
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
-//! Figures as people read them.
+//! Human-readable sizes, ratios and times.
 //!
-//! *Invariants:* a figure that cannot be is `–`, never a made-up one.
+//! *Invariants:* an undefined value is shown as `–`, never as a number.
 
-/// `1.5 MiB`.
+/// Formats a size such as `1.5 MiB`.
 pub(super) fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if n < 1024 {
@@ -17,7 +17,7 @@ pub(super) fn bytes(n: u64) -> String {
     format!("{value:.1} {}", UNITS[unit])
 }
 
-/// Bytes for each of `of`, to two or three digits that matter.
+/// Formats `bytes / count` with three decimals.
 pub(super) fn per(bytes: u64, of: u64) -> String {
     match of {
         0 => "–".to_owned(),
@@ -25,7 +25,7 @@ pub(super) fn per(bytes: u64, of: u64) -> String {
     }
 }
 
-/// `12.3 %` of `whole`.
+/// Formats a percentage such as `12.3 %`.
 pub(super) fn share(part: u64, whole: u64) -> String {
     match whole {
         0 => "–".to_owned(),
@@ -33,7 +33,7 @@ pub(super) fn share(part: u64, whole: u64) -> String {
     }
 }
 
-/// `2026-06-01 12:00:00`, UTC; milliseconds where the calendar ends.
+/// Formats a UTC time as `2026-06-01 12:00:00`, or as raw milliseconds if it is out of range.
 pub(super) fn time(ms: i64) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(moment) => moment.strftime("%Y-%m-%d %H:%M:%S").to_string(),
