@@ -1,11 +1,24 @@
-//! Every setting: unit, default, bound; read from a YAML file, and from environment variables and flags of the same names.
+//! Settings with their units, defaults and ranges, loaded from a YAML file, environment variables and flags.
 //!
-//! Flags win over variables, variables over the file, the file over defaults. Unknown keys are refused, with the nearest known one.
+//! Flags override variables, which override the file, which overrides defaults. An unknown key is rejected, with the
+//! closest known key as a suggestion.
 //!
-//! *Invariants:* a [`Config`] that came out of [`Config::load`] has passed [`Config::validate`] and has no empty `node_name`,
-//! and an empty `bucket` only if it joins a cluster. Parts of the process get their section (or single values), never a global.
+//! *Invariants:*
+//! - A [`Config`] returned by [`Config::load`] has passed [`Config::validate`].
+//! - Its `node_name` is not empty, and its `bucket` is empty only if the node joins a cluster.
+//! - Components receive their section or single values; there is no global configuration.
 //!
-//! *Not here:* what the settings do (each part of the process), flag parsing (`cli`).
+//! *Terms:*
+//! - *key*: a setting's dotted path, such as `query.timeout`.
+//! - *section*: a struct of related settings.
+//! - *origin*: the file line, variable or flag that set a value.
+//!
+//! *Flow:*
+//! 1. Parse the file, then apply variables and flags.
+//! 2. Fill in derived defaults.
+//! 3. Validate, reporting an error at the value's origin.
+//!
+//! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
 pub mod alerting;
 pub mod container;
@@ -39,42 +52,30 @@ pub enum Error {
     /// The file could not be read.
     #[error("reading configuration {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
     /// The file is not YAML, or a key or value in it is wrong.
     #[error("configuration {path}: {what}")]
     File {
-        /// The file.
         path: PathBuf,
-        /// What is wrong, with the line.
+        /// The problem, with its line number.
         what: String,
     },
-    /// A flag is wrong.
     #[error("flag --{flag}: {what}")]
     Flag {
         /// The flag without its dashes.
         flag: String,
-        /// What is wrong.
         what: String,
     },
-    /// An environment variable is wrong.
     #[error("environment variable {name}: {what}")]
-    Variable {
-        /// The variable.
-        name: String,
-        /// What is wrong.
-        what: String,
-    },
-    /// A value is outside its bound, or values contradict each other.
+    Variable { name: String, what: String },
+    /// A value is out of range, or values contradict each other.
     #[error("setting {key}: {what}")]
     Bound {
-        /// Dotted path.
+        /// The setting's dotted path.
         key: String,
-        /// What is wrong.
         what: String,
     },
 }
@@ -85,19 +86,18 @@ impl HasKind for Error {
     }
 }
 
-/// A configuration and what should be said about it once logging works.
+/// A configuration, with the warnings to log once logging is set up.
 #[derive(Debug, Clone, Default)]
 pub struct Loaded {
-    /// The configuration.
     pub config: Config,
-    /// Things that were ignored.
+    /// Warnings about ignored keys.
     pub warnings: Vec<String>,
-    /// Where settings were set that are not left at their defaults, by their key.
+    /// The origin of each explicitly set value, by key.
     pub places: BTreeMap<String, String>,
 }
 
 impl Loaded {
-    /// All settings but those of single tenants, as a file would say them, with where each was set.
+    /// Formats all settings except tenant overrides as YAML, annotated with their origins.
     pub fn to_yaml(&self) -> String {
         self.config.to_yaml_with(&self.places)
     }
@@ -124,7 +124,7 @@ impl fmt::Display for Origin {
 }
 
 impl Origin {
-    /// Says where a wrong value is.
+    /// Builds an error that points at this origin.
     fn error(&self, key: &str, what: String) -> Error {
         match self {
             Self::File { path, line } => {
@@ -136,8 +136,8 @@ impl Origin {
     }
 }
 
-/// Where the files are that a configuration names: beside it, as Prometheus has it, or in the working directory if they are only
-/// there.
+/// Resolves a path or pattern relative to the configuration file, as Prometheus does. Falls back to the working
+/// directory if it matches only there.
 fn beside(config: &Path, pattern: &str) -> String {
     let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
     let path = config.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
@@ -145,8 +145,8 @@ fn beside(config: &Path, pattern: &str) -> String {
 }
 
 impl Config {
-    /// Reads `file` if given, lays environment variables and `flags` (dotted key, text) over it, fills in what was left empty and
-    /// checks all.
+    /// Reads `file` if given, applies environment variables and `flags` (dotted key, value), fills in derived defaults
+    /// and validates the result.
     pub fn load(file: Option<&Path>, variables: Variables<'_>, flags: &[(String, String)]) -> Result<Loaded, Error> {
         let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
         if let Some(path) = file {
@@ -183,12 +183,12 @@ impl Config {
         self.overrides.get(tenant).unwrap_or(&self.limits)
     }
 
-    /// Sets one setting by its dotted key. The error says what was expected, or which key is nearest.
+    /// Sets one setting by its dotted key. The error describes the expected value or suggests the closest key.
     pub fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         set_in(self, key, text)
     }
 
-    /// All settings but those of single tenants, as a file would say them.
+    /// Formats all settings except tenant overrides as YAML.
     pub fn to_yaml(&self) -> String {
         self.to_yaml_with(&BTreeMap::new())
     }
@@ -209,7 +209,7 @@ impl Config {
         yaml
     }
 
-    /// All settings but those of single tenants, as flags would say them.
+    /// Returns all settings except tenant overrides, by flag name.
     pub fn to_flags(&self) -> BTreeMap<String, String> {
         let mut flags = BTreeMap::new();
         self.clone().visit("", &mut |setting| {
@@ -218,7 +218,7 @@ impl Config {
         flags
     }
 
-    /// Checks every bound and what must hold between settings.
+    /// Checks all ranges and the constraints between settings.
     pub fn validate(&mut self) -> Result<(), Error> {
         check_bounds(self, "")?;
         for (tenant, limits) in &mut self.overrides {
@@ -263,7 +263,7 @@ impl Config {
         Ok(())
     }
 
-    /// A window of samples is in memory for longer than a shorter retention.
+    /// Rejects a retention shorter than a head window, because samples stay in memory for that long anyway.
     fn check_retention(&self) -> Result<(), Error> {
         let tenants = self.overrides.iter().map(|(tenant, limits)| (format!("overrides.{tenant}."), limits));
         let mut all = std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants);
@@ -276,7 +276,7 @@ impl Config {
         }
     }
 
-    /// Replaces the empty values whose meaning depends on others or on the host.
+    /// Fills in the defaults that depend on other settings or on the host.
     fn fill(&mut self) -> Result<(), Error> {
         if self.bucket.is_empty() && self.join.is_empty() {
             self.bucket = format!("file://{}", self.data_dir.join("bucket").display());
@@ -290,10 +290,10 @@ impl Config {
     }
 }
 
-/// The URL of a bucket that may be named by its directory.
+/// Converts a bucket directory to an absolute `file://` URL; other values are returned unchanged.
 pub fn bucket_url(bucket: &str) -> Result<String, Error> {
     let directory = match bucket.split_once("://") {
-        // Anything else may be a URL that is mistyped.
+        // Only explicit paths count as directories; anything else may be a mistyped URL.
         None => ["/", "./", "../"].iter().any(|start| bucket.starts_with(start)).then(|| PathBuf::from(bucket)),
         Some(("file", path)) => Some(PathBuf::from(path)).filter(|path| path.is_relative() && path != Path::new("")),
         Some(_) => None,
@@ -334,11 +334,11 @@ fn set_in(section: &mut impl Section, key: &str, text: &str) -> Result<(), Strin
     outcome.unwrap_or_else(|| Err(unknown(key, &keys_of(section))))
 }
 
-/// What to say about a key nobody knows: the nearest known one, if there is a near one.
+/// Builds the message for an unknown key, suggesting a similar known key if there is one.
 fn unknown<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     let near = |name: &str| {
         let whole = strsim::normalized_damerau_levenshtein(key, name);
-        // A key written in the wrong place is near to one with the same last word.
+        // Compare the last segments too, to recognise a key in the wrong section.
         let last = strsim::normalized_damerau_levenshtein(last_word(key), last_word(name)) * 0.9;
         whole.max(last)
     };

@@ -1,8 +1,8 @@
-//! Whom alerts are sent to, in the words of Prometheus' section `alerting`.
+//! Alertmanager configuration, in the format of Prometheus' `alerting` section.
 //!
-//! *Invariants:* a field that nobody knows is refused, and so is one that would have no effect. Texts of secrets are never shown.
+//! *Invariants:* unknown fields, and fields that would have no effect, are rejected. Secrets are never printed.
 //!
-//! *Not here:* sending (`alerting::notify`), carrying out relabelling (`alerting::relabel`).
+//! *Not here:* sending (`alerting::notify`), applying relabelling (`alerting::relabel`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,46 +15,40 @@ use serde::{Deserialize, Deserializer};
 use super::value::Value;
 use crate::model::regexp::Pattern;
 
-/// The section.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Alerting {
-    /// What happens to the labels of alerts before they are sent to anybody.
+    /// Relabelling applied to alerts before they are sent to any Alertmanager.
     pub alert_relabel_configs: Vec<Relabel>,
-    /// Whom they are sent to.
     pub alertmanagers: Vec<Alertmanagers>,
 }
 
-/// Alertmanagers that are reached in the same way.
+/// A set of Alertmanagers with the same connection settings.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Alertmanagers {
     /// `http` or `https`.
     pub scheme: String,
-    /// In front of `/api/v2/alerts`.
+    /// Prepended to `/api/v2/alerts`.
     pub path_prefix: String,
-    /// How long a request may take.
+    /// Timeout of each request.
     #[serde(deserialize_with = "duration")]
     pub timeout: Duration,
-    /// Only `v2` is left.
+    /// Only `v2` is supported.
     pub api_version: String,
-    /// Whether a request goes on where an answer sends it.
     pub follow_redirects: bool,
     /// Whether HTTP/2 is offered.
     pub enable_http2: bool,
-    /// Addresses.
     pub static_configs: Vec<StaticConfig>,
-    /// Names that are looked up again and again.
+    /// DNS names that are resolved periodically.
     pub dns_sd_configs: Vec<DnsConfig>,
-    /// User and password.
     pub basic_auth: Option<BasicAuth>,
-    /// A token, or what else stands in that header.
+    /// A bearer token or other `Authorization` header.
     pub authorization: Option<Authorization>,
-    /// How they are known, and this cluster to them.
     pub tls_config: TlsConfig,
-    /// What happens to the labels of addresses: those that are dropped get nothing.
+    /// Relabelling applied to Alertmanager targets; dropped targets receive no alerts.
     pub relabel_configs: Vec<Relabel>,
-    /// What happens to the labels of alerts that are sent to these.
+    /// Relabelling applied to alerts sent to this set.
     pub alert_relabel_configs: Vec<Relabel>,
 }
 
@@ -78,41 +72,35 @@ impl Default for Alertmanagers {
     }
 }
 
-/// Addresses that are listed.
+/// A fixed list of targets.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StaticConfig {
-    /// `host:port`.
+    /// Addresses in the form `host:port`.
     pub targets: Vec<String>,
-    /// For relabelling.
+    /// Target labels, available to relabelling.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Addresses that a name server knows.
+/// DNS-based discovery of targets.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DnsConfig {
-    /// Names.
     pub names: Vec<String>,
-    /// The records that are asked for.
     #[serde(rename = "type")]
     pub kind: DnsKind,
-    /// The port of all of them; SRV records have their own.
+    /// Port for A and AAAA records; SRV records carry their own.
     pub port: u16,
-    /// How often they are looked up.
     #[serde(deserialize_with = "duration")]
     pub refresh_interval: Duration,
 }
 
-/// Kinds of records that name Alertmanagers.
+/// The DNS record type to query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum DnsKind {
-    /// Names and ports.
     Srv,
-    /// Addresses of IPv4.
     A,
-    /// Addresses of IPv6.
     Aaaa,
 }
 
@@ -123,7 +111,8 @@ impl Default for DnsConfig {
 }
 
 impl Alerting {
-    /// Texts in which environment variables may stand: not those of relabelling, which names groups of its patterns alike.
+    /// The strings in which environment variables are expanded. Relabelling is excluded, because it uses the same
+    /// syntax for capture groups.
     pub(super) fn texts_mut(&mut self) -> Vec<&mut String> {
         let mut texts = Vec::new();
         for one in &mut self.alertmanagers {
@@ -138,7 +127,7 @@ impl Alerting {
         texts
     }
 
-    /// The files that Alertmanagers' settings name.
+    /// All file paths in the Alertmanager settings.
     pub fn files_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         self.alertmanagers.iter_mut().flat_map(|one| {
             let TlsConfig { ca_file, cert_file, key_file, .. } = &mut one.tls_config;
@@ -149,28 +138,24 @@ impl Alerting {
     }
 }
 
-/// User and password.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BasicAuth {
-    /// The user.
     pub username: String,
-    /// The password.
     pub password: Secret,
-    /// A file with it, read before each request.
+    /// File with the password, read before each request.
     pub password_file: Option<PathBuf>,
 }
 
-/// The header `Authorization`.
+/// The value of the `Authorization` header.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Authorization {
-    /// Its first word.
+    /// The scheme, such as `Bearer`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The rest.
     pub credentials: Secret,
-    /// A file with it, read before each request.
+    /// File with the credentials, read before each request.
     pub credentials_file: Option<PathBuf>,
 }
 
@@ -180,7 +165,7 @@ impl Default for Authorization {
     }
 }
 
-/// A text that is not shown.
+/// A string that is redacted in debug output.
 #[derive(Clone, Default, PartialEq, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -191,37 +176,36 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// TLS to Alertmanagers.
+/// TLS settings for connections to Alertmanagers.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsConfig {
-    /// PEM file with the authorities they are checked by, in place of those of the machine.
+    /// PEM file with the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// PEM file with the certificate that is shown to them.
+    /// PEM file with the client certificate.
     pub cert_file: Option<PathBuf>,
-    /// PEM file with its key.
+    /// PEM file with the client's private key.
     pub key_file: Option<PathBuf>,
-    /// Whether anybody is taken for them.
+    /// Disables verification of the server certificate.
     pub insecure_skip_verify: bool,
 }
 
-/// A change of labels.
+/// One relabelling rule, as in Prometheus' `relabel_config`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Relabel {
-    /// Labels whose values are looked at.
+    /// Labels whose values are joined to form the source value.
     pub source_labels: Vec<String>,
-    /// Between these values.
+    /// Separator between the joined values.
     pub separator: String,
-    /// What they have to be, all together.
+    /// Pattern that must match the entire source value.
     pub regex: String,
     /// The label that is set.
     pub target_label: String,
-    /// What it is set to.
+    /// The value written to the target label.
     pub replacement: String,
-    /// Of the hash that `hashmod` writes.
+    /// Modulus of the `hashmod` action.
     pub modulus: u64,
-    /// What is done.
     #[serde(deserialize_with = "action")]
     pub action: RelabelAction,
 }
@@ -240,19 +224,18 @@ impl Default for Relabel {
     }
 }
 
-/// What relabelling does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RelabelAction {
-    /// Sets a label.
+    /// Sets the target label to the replacement.
     Replace,
-    /// Drops what does not match.
+    /// Drops label sets that do not match.
     Keep,
-    /// Drops what matches.
+    /// Drops label sets that match.
     Drop,
-    /// Drops what has another value in the target label.
+    /// Drops label sets whose target label differs from the source value.
     KeepEqual,
-    /// Drops what has the same value in the target label.
+    /// Drops label sets whose target label equals the source value.
     DropEqual,
     /// Copies labels whose names match.
     LabelMap,
@@ -260,16 +243,16 @@ pub enum RelabelAction {
     LabelDrop,
     /// Removes labels whose names do not match.
     LabelKeep,
-    /// Sets a label in small letters.
+    /// Sets the target label to the source value in lower case.
     Lowercase,
-    /// Sets a label in capital letters.
+    /// Sets the target label to the source value in upper case.
     Uppercase,
-    /// Sets a label to the hash of others, modulo `modulus`.
+    /// Sets the target label to the hash of the source value, modulo `modulus`.
     HashMod,
 }
 
 impl Alerting {
-    /// What is wrong, if anything is.
+    /// Returns the first validation error, if any.
     pub fn problem(&self) -> Option<String> {
         let own = self.alert_relabel_configs.iter().find_map(Relabel::problem);
         own.map(|what| format!("alert_relabel_configs: {what}"))
@@ -323,7 +306,7 @@ impl Relabel {
     }
 }
 
-/// Its letters may be small or capital, as in Prometheus.
+/// Parses an action case-insensitively, as Prometheus does.
 fn action<'de, D: Deserializer<'de>>(de: D) -> Result<RelabelAction, D::Error> {
     RelabelAction::deserialize(String::deserialize(de)?.to_lowercase().into_deserializer())
 }

@@ -1,22 +1,23 @@
-//! The memory of the container that this process runs in, and defaults that fit into it.
+//! Detects the container's memory limit and scales defaults to fit it.
 //!
-//! *Invariants:* a setting that was set stays as it is, and none grows. Defaults keep their proportions and their bounds.
+//! *Invariants:* explicit settings are unchanged, and no setting grows. Defaults keep their proportions and stay in
+//! range.
 //!
-//! *Not here:* what is done when memory is short (`ingest::gate`, `query::budget`).
+//! *Not here:* handling memory pressure (`ingest::gate`, `query::budget`).
 
 use std::path::Path;
 
 use super::value::Value;
 use super::{ByteSize, Loaded};
 
-/// What settings of memory may take of the limit together, in percent: threads, connections and the allocator take the rest.
+/// Percentage of the limit available to all memory settings. The rest is for threads, connections and the allocator.
 const SHARE_PERCENT: u64 = 70;
 
 impl Loaded {
-    /// Makes defaults smaller that would take more memory together than the process may have; answers what they became.
+    /// Scales defaults down if together they exceed the available memory. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
-        // What bounds a setting that was set must not become smaller than that.
+        // A total must not drop below the explicit setting that it caps.
         let one_query = if self.places.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (all_queries, bodies) =
             (ByteSize::mib(32).max(one_query), ByteSize::mib(32).max(config.write.max_body_bytes));
@@ -28,7 +29,7 @@ impl Loaded {
             ("store.cache_memory_bytes", &mut config.store.cache_memory_bytes, ByteSize::mib(8)),
             ("write.max_inflight_bytes", &mut config.write.max_inflight_bytes, bodies),
         ];
-        // One query is part of all.
+        // The per-query limit is already part of `query.max_total_bytes`.
         let together = |name: &str| name != "query.max_bytes";
         let all: u64 = settings.iter().filter(|(name, ..)| together(name)).map(|(_, size, _)| size.0).sum();
         let most = memory_bytes / 100 * SHARE_PERCENT;
@@ -45,13 +46,13 @@ impl Loaded {
                 changed.push((name, size.show()));
             }
         }
-        // A default may be more than what was set for all queries.
+        // The per-query default may exceed an explicit total.
         config.query.max_bytes = config.query.max_bytes.min(config.query.max_total_bytes);
         changed
     }
 }
 
-/// The memory that the control group of this process may take, by version 2 or 1; `None` if it has no limit.
+/// Returns this process's cgroup (v2 or v1) memory limit in bytes, or `None` if it has none.
 pub fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_of(&groups, Path::new("/sys/fs/cgroup"))
@@ -66,11 +67,11 @@ fn limit_of(groups: &str, root: &Path) -> Option<u64> {
             one if one.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return None,
         };
-        // Groups above bound those below. Inside a container its own group is the root.
+        // The limits of ancestor cgroups apply too. Inside a container, its own cgroup is the root.
         let paths = Path::new(path).ancestors();
         paths.filter_map(|path| std::fs::read_to_string(root.join(path).join(file)).ok()?.trim().parse().ok()).min()
     });
-    // Version 1 has a number for no limit that no machine has.
+    // Cgroup v1 reports "unlimited" as a huge number.
     limits.min().filter(|limit: &u64| *limit < 1 << 60)
 }
 

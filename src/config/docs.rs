@@ -1,6 +1,6 @@
-//! `docs/configuration.md`, written from the settings themselves.
+//! Generates `docs/configuration.md` from the setting definitions.
 //!
-//! *Invariants:* the page says nothing that the code does not do; `tests/settings.rs` compares it with the file.
+//! *Invariants:* the page matches the code; `tests/settings.rs` compares it with the committed file.
 
 use std::fmt::Write;
 
@@ -12,18 +12,19 @@ const HEAD: &str = "\
 
 <!-- Written by `metrolith config docs`; `make fix` updates it. -->
 
-`metrolith serve --config FILE` reads a YAML file. Every key is also an environment variable and a flag: `query.max_samples` in the
-file is `METROLITH_QUERY_MAX_SAMPLES` and `--query-max-samples`. A flag wins over a variable, and that over the file. A key nobody
-knows is refused, with the nearest known one; variables that are no keys are passed over. `metrolith config check FILE` reads a file
-as `serve` would and says what is wrong with it, and where. Wrong settings end both with exit code 2.
+`metrolith serve --config FILE` reads a YAML file. Every key is also an environment variable and a flag: for example,
+`query.max_samples` is `METROLITH_QUERY_MAX_SAMPLES` and `--query-max-samples`. Flags override variables, which override
+the file. An unknown key is rejected, with the closest known key as a suggestion; unknown variables are ignored.
+`metrolith config check FILE` loads a file as `serve` would and reports errors with their location. Both commands exit
+with code 2 on invalid settings.
 
-`${NAME}` in a value of the file is the environment variable of that name, which has to be set; `$${NAME}` is the text `${NAME}`. In
-relabelling it is a group of the pattern, as in Prometheus.
+`${NAME}` in a value in the file expands to that environment variable, which must be set; write `$${NAME}` for a literal
+`${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus.
 
-In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes` and of the caches are
-shares of it where they would be too much. The log says at the start what they are.
+In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`
+and the caches are scaled down if they do not fit. The resulting values are logged at startup.
 
-Durations are written as Prometheus does (`15s`, `1h30m`), sizes in bytes or with `KiB`, `MiB`, `GiB`, `TiB`.
+Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes or end in `KiB`, `MiB`, `GiB`, `TiB`.
 
 ```yaml
 data_dir: /var/lib/metrolith
@@ -41,21 +42,21 @@ overrides:
 const TAIL: &str = "
 ## overrides
 
-Limits of single tenants where they differ from `limits`: a map from tenant to any of the limits above, as in the
+Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
 `overrides` of a Mimir runtime file. A limit Metrolith does not have is skipped with a warning in the log.
 
 ## alerting
 
-Alertmanagers, as in `alerting` of Prometheus: `alert_relabel_configs` and `alertmanagers`, each with `static_configs` or
+As in Prometheus' `alerting` section: `alert_relabel_configs` and `alertmanagers`, each with `static_configs` or
 `dns_sd_configs` (types `SRV`, `A` and `AAAA`), `scheme`, `path_prefix`, `timeout`, `basic_auth`, `authorization`, `tls_config`,
 `relabel_configs` and `alert_relabel_configs`.
 
 ## external_labels
 
-Labels that alerts get when they are sent, where they have none of the name: a map from name to value.
+Labels added to outgoing alerts that do not already have them: a map from name to value.
 ";
 
-/// The whole page.
+/// Renders the complete page.
 pub fn markdown() -> String {
     let mut config = Config::default();
     let mut groups = Vec::new();
@@ -65,7 +66,7 @@ pub fn markdown() -> String {
     config.visit("", &mut |setting| {
         let name = setting.key.split_once('.').map_or("", |(name, _)| name).to_owned();
         if group.as_ref() != Some(&name) {
-            let doc = groups.iter().find(|(n, _)| *n == name).map_or("What every node is told.", |(_, doc)| doc.trim());
+            let doc = groups.iter().find(|(n, _)| *n == name).map_or("General node settings.", |(_, doc)| doc.trim());
             let title = if name.is_empty() { "Top level" } else { &name };
             let _ = write!(page, "\n## {title}\n\n{}\n\n", one_line(doc));
             page.push_str("| key | kind | default | from – to | meaning |\n|---|---|---|---|---|\n");
@@ -84,7 +85,7 @@ pub fn markdown() -> String {
     page
 }
 
-/// Every setting as (dotted key, flag, help): what `serve` makes its flags from.
+/// Returns (dotted key, flag, help) for every setting; `serve` builds its flags from these.
 pub fn flags() -> Vec<(String, String, String)> {
     let mut flags = Vec::new();
     Config::default().visit("", &mut |setting| {

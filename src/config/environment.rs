@@ -1,14 +1,14 @@
-//! Environment variables: as settings (`METROLITH_QUERY_TIMEOUT`), and inside of a file (`${BUCKET_PASSWORD}`).
+//! Environment variables, as settings (`METROLITH_QUERY_TIMEOUT`) and inside the file (`${BUCKET_PASSWORD}`).
 //!
-//! *Invariants:* a variable is put into a value once YAML is read, so its text stays text. Variables that are no settings are passed
-//! over: Kubernetes sets `METROLITH_PORT` where a service is called metrolith.
+//! *Invariants:* variables are expanded after parsing, so their contents are never interpreted as YAML. Variables that
+//! match no setting are ignored, because Kubernetes sets `METROLITH_PORT` for a service named metrolith.
 //!
-//! *Not here:* which value wins (`Config::load`).
+//! *Not here:* precedence (`Config::load`).
 
 /// Finds a variable by its name.
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The variables of this process.
+/// Looks up a variable in the process environment.
 pub fn of_process(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
@@ -18,8 +18,8 @@ pub fn variable_name(key: &str) -> String {
     format!("METROLITH_{}", key.replace('.', "_").to_uppercase())
 }
 
-/// A text with the values of the variables that it names as `${NAME}`. `$${NAME}` is `${NAME}` itself, and names begin with a letter:
-/// `${1}` is a group of a regular expression.
+/// Expands each `${NAME}` in `text`; `$${NAME}` yields a literal `${NAME}`. Names must start with a letter, so the
+/// capture group reference `${1}` is left alone.
 pub(super) fn expand(text: &str, variables: Variables<'_>) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("${") {

@@ -1,12 +1,12 @@
-//! Parts of PromQL that have to be switched on, by the names Prometheus gives them (`--enable-feature`).
+//! Optional PromQL features, named as in Prometheus' `--enable-feature`.
 //!
-//! *Invariants:* a name nobody knows is refused with the nearest one; names of features that are always on are accepted.
+//! *Invariants:* an unknown name is rejected with a suggestion; names of always-on features are accepted.
 //!
 //! *Not here:* what the features do (`promql`).
 
 use super::value::{NEXT_TEXT, Value};
 
-/// A part of PromQL that has to be switched on.
+/// An optional PromQL feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
     /// Functions and aggregations marked as experimental.
@@ -19,11 +19,11 @@ pub enum Feature {
     FillModifiers,
     /// Metric names are removed at the end of a query instead of by each operation.
     DelayedNameRemoval,
-    /// Samples are counted step by step where a request asks for all statistics.
+    /// Samples are counted per step when a request has `stats=all`.
     PerStepStats,
-    /// Start timestamps tell counter resets.
+    /// Start timestamps are used to detect counter resets.
     UseStartTimestamps,
-    /// `__type__` tells counters from gauges.
+    /// `__type__` distinguishes counters from gauges.
     TypeAndUnitLabels,
 }
 
@@ -39,17 +39,16 @@ pub const FEATURES: [(Feature, &str); 8] = [
     (Feature::TypeAndUnitLabels, "type-and-unit-labels"),
 ];
 
-/// The features that are on.
+/// The set of enabled features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Features(u8);
 
 impl Features {
-    /// Whether a feature is on.
     pub fn has(self, feature: Feature) -> bool {
         self.0 & (1 << feature as u8) != 0
     }
 
-    /// The same features and one more.
+    /// Returns this set with `feature` added.
     pub fn with(self, feature: Feature) -> Self {
         Self(self.0 | 1 << feature as u8)
     }
@@ -81,7 +80,7 @@ fn unknown(name: &str) -> String {
     let best = FEATURES.iter().map(|(_, known)| (near(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {
         Some((score, known)) if score >= 0.55 => format!("unknown feature {name:?}, did you mean {known:?}?"),
-        _ => format!("unknown feature {name:?}, known are {}", FEATURES.map(|(_, known)| known).join(", ")),
+        _ => format!("unknown feature {name:?}, expected one of {}", FEATURES.map(|(_, known)| known).join(", ")),
     }
 }
 
@@ -109,7 +108,7 @@ mod tests {
         let message = features.set("promql-delayed-name-removals").unwrap_err();
         assert!(message.ends_with("did you mean \"promql-delayed-name-removal\"?"), "{message}");
         let message = features.set("agent").unwrap_err();
-        assert!(message.contains("known are promql-experimental-functions, "), "{message}");
+        assert!(message.contains("expected one of promql-experimental-functions, "), "{message}");
         assert_eq!(features, Features::default());
     }
 }

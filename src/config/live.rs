@@ -1,8 +1,15 @@
-//! The configuration of a running node, some of which can change while it runs.
+//! The configuration of a running node, parts of which can be reloaded.
 //!
-//! *Invariants:* a reload takes effect as a whole or not at all. A setting that needs a restart keeps the value it had at the start.
+//! *Invariants:* a reload is atomic. A setting that needs a restart keeps its startup value.
 //!
-//! *Not here:* when it is read again (`alerting::source`), files and flags (`config`).
+//! *Terms:*
+//! - *effective configuration*: the startup configuration with all reloads applied.
+//!
+//! *Flow:*
+//! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
+//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, the log level and the slow query threshold.
+//!
+//! *Not here:* triggering a reload (`alerting::source`), files and flags (`config`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -14,13 +21,13 @@ use arc_swap::ArcSwap;
 use super::{Config, Error, Limits, Loaded, LogLevel, values_of};
 use crate::model::TenantId;
 
-/// Loads the configuration as the start did.
+/// Loads the configuration in the same way as at startup.
 pub type Source = Box<dyn Fn() -> Result<Loaded, Error> + Send + Sync>;
 
-/// Has another log level take effect.
+/// Applies a new log level.
 pub type SetLogLevel = Box<dyn Fn(&LogLevel) + Send + Sync>;
 
-/// The configuration; dereferences to that of the start. Clones share it.
+/// A shared handle to the configuration. Dereferences to the startup configuration.
 #[derive(Clone)]
 pub struct LiveConfig(Arc<Inner>);
 
@@ -31,21 +38,20 @@ struct Inner {
     set_log_level: SetLogLevel,
 }
 
-/// What is in force now.
 struct InForce {
     loaded: Loaded,
     limits: Arc<Limits>,
     overrides: BTreeMap<TenantId, Arc<Limits>>,
 }
 
-/// A configuration that was read again and is right, but not in force yet.
+/// A reloaded and validated configuration that has not been applied yet.
 pub struct Reload {
     live: LiveConfig,
     loaded: Loaded,
 }
 
 impl LiveConfig {
-    /// The configuration of a node that starts.
+    /// Wraps the startup configuration.
     pub fn new(loaded: Loaded, source: Source, set_log_level: SetLogLevel) -> Self {
         let (started, now) = (loaded.config.clone(), ArcSwap::from_pointee(InForce::of(loaded)));
         Self(Arc::new(Inner { started, now, source, set_log_level }))
@@ -63,17 +69,17 @@ impl LiveConfig {
         std::iter::once(&now.limits).chain(now.overrides.values()).any(|limits| limits.retention_ms().is_some())
     }
 
-    /// From how long on a query is logged; zero logs none.
+    /// The duration above which a query is logged; zero disables the log.
     pub fn slow_log_threshold(&self) -> Duration {
         self.0.now.load().loaded.config.query.slow_log_threshold
     }
 
-    /// What is in force, with where it was set.
+    /// Formats the effective settings as YAML, annotated with their origins.
     pub fn to_yaml(&self) -> String {
         self.0.now.load().loaded.to_yaml()
     }
 
-    /// The same with the limits of single tenants, where they differ.
+    /// Like [`Self::to_yaml`], plus the tenant limits that differ from `limits`.
     pub fn to_yaml_with_overrides(&self) -> String {
         let now = self.0.now.load();
         let (mut yaml, default) = (now.loaded.to_yaml(), values_of(&mut (*now.limits).clone()));
@@ -89,7 +95,7 @@ impl LiveConfig {
         yaml
     }
 
-    /// What is in force, as flags.
+    /// Returns the effective settings by flag name.
     pub fn to_flags(&self) -> BTreeMap<String, String> {
         self.0.now.load().loaded.config.to_flags()
     }
@@ -109,7 +115,7 @@ impl Deref for LiveConfig {
 }
 
 impl From<Loaded> for LiveConfig {
-    /// A configuration that stays as it is.
+    /// A fixed configuration that reloads do not change.
     fn from(loaded: Loaded) -> Self {
         let again = loaded.clone();
         Self::new(loaded, Box::new(move || Ok(again.clone())), Box::new(|_| {}))
@@ -117,7 +123,7 @@ impl From<Loaded> for LiveConfig {
 }
 
 impl From<Config> for LiveConfig {
-    /// A configuration that stays as it is.
+    /// A fixed configuration that reloads do not change.
     fn from(config: Config) -> Self {
         Loaded { config, ..Loaded::default() }.into()
     }
@@ -138,12 +144,12 @@ impl InForce {
 }
 
 impl Reload {
-    /// What was read.
+    /// The newly loaded configuration.
     pub fn config(&self) -> &Config {
         &self.loaded.config
     }
 
-    /// Has it take effect, and logs what changes and what needs a restart.
+    /// Applies the reload, logging which settings changed and which need a restart.
     pub fn apply(self) {
         let Self { live: LiveConfig(inner), loaded } = self;
         for warning in &loaded.warnings {
@@ -174,7 +180,7 @@ impl Reload {
         let waiting: Vec<&str> = wanted.keys().map(String::as_str).chain(besides).collect();
         if !waiting.is_empty() {
             let settings = waiting.join(", ");
-            tracing::warn!(settings, "settings have changed that take effect once this node is restarted");
+            tracing::warn!(settings, "these changed settings only take effect once this node is restarted");
         }
         (inner.set_log_level)(&kept.log.level);
         let mut places = loaded.places.clone();

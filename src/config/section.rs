@@ -1,33 +1,32 @@
 //! The `section!` macro: a struct of settings that can be listed, set by name, checked and documented.
 //!
-//! *Invariants:* a setting exists once, with its default, bound and documentation in one place; flags, YAML keys, checks
-//! and `docs/configuration.md` are all derived from that.
+//! *Invariants:* each setting is defined once, with its default, range and documentation. Flags, YAML keys, checks and
+//! `docs/configuration.md` are derived from that definition.
 
 use super::value::Value;
 
-/// One setting, as a section hands it out.
+/// One setting, as passed to a visitor.
 pub struct Setting<'a> {
     /// Dotted path, as in a file: `query.timeout`.
     pub key: String,
-    /// What it is for.
+    /// The setting's doc comment.
     pub doc: &'static str,
-    /// Its place in the configuration.
     pub value: &'a mut dyn Value,
-    /// Allowed range, `least` to `most`, as text.
+    /// The allowed minimum and maximum, formatted.
     pub bound: Option<(String, String)>,
-    /// Whether the present value is inside the bound.
+    /// Whether the current value is in range.
     pub inside: bool,
 }
 
 /// A struct of settings.
 pub trait Section {
-    /// Hands every setting to `each`, in the order of their definition; keys begin with `prefix`.
+    /// Calls `each` for every setting, in definition order; keys begin with `prefix`.
     fn visit(&mut self, prefix: &str, each: &mut dyn FnMut(Setting<'_>));
-    /// Hands key and documentation of every group of settings to `each`.
+    /// Calls `each` with the key and documentation of every nested section.
     fn groups(each: &mut dyn FnMut(&'static str, &'static str));
 }
 
-/// Defines a struct of settings: `name: Type = default[, within least..=most];`, then nested sections.
+/// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested sections.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])+

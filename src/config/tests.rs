@@ -1,4 +1,4 @@
-//! Files, flags, bounds and what is said about wrong ones.
+//! Tests of files, flags, ranges and error messages.
 
 use super::value::Value;
 use super::*;
@@ -143,7 +143,7 @@ fn flags_win_over_the_file_and_bounds_hold_for_both() {
     assert!(message.starts_with("flag --query-timeout: expected a duration"), "{message}");
     assert!(
         Config::load(None, NO_VARIABLES, &flag("query.max_bytes", "3GiB")).is_err(),
-        "more than all queries may take"
+        "exceeds query.max_total_bytes"
     );
     assert!(Config::load(None, NO_VARIABLES, &flag("external_url", "https://m.example/store/")).is_ok());
     for text in ["m.example", "m.example:9009", "file:///m", "https://"] {
@@ -162,7 +162,7 @@ fn flags_win_over_variables_and_these_over_the_file() {
         "METROLITH_SHARDS" => Some("5".to_owned()),
         "METROLITH_ZONE" => Some(String::new()),
         "PASSWORD" => Some("a: '#${1}".to_owned()),
-        // What Kubernetes sets for a service called metrolith.
+        // Kubernetes sets this for a service named metrolith.
         "METROLITH_PORT" => Some("tcp://10.0.0.1:9009".to_owned()),
         _ => None,
     };
@@ -179,7 +179,7 @@ fn flags_win_over_variables_and_these_over_the_file() {
     let alertmanager = &config.alerting.alertmanagers[0];
     assert_eq!(alertmanager.basic_auth.as_ref().unwrap().password.0, "a: '#${1}");
     assert_eq!(alertmanager.tls_config.ca_file.as_deref(), Some(Path::new("/5/ca")));
-    assert_eq!(alertmanager.alert_relabel_configs[0].replacement, "${PASSWORD}", "a group of its pattern");
+    assert_eq!(alertmanager.alert_relabel_configs[0].replacement, "${PASSWORD}", "a capture group");
 }
 
 #[test]

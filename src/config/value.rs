@@ -1,9 +1,9 @@
-//! What a setting can hold, and how it is written in a file or a flag.
+//! The value types of settings, and their syntax in files and flags.
 //!
 //! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes, with
 //! `KiB`, `MiB`, `GiB` as allowed suffixes.
 //!
-//! *Not here:* which settings there are (`config::settings`).
+//! *Not here:* the list of settings (`config::settings`).
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,11 +17,11 @@ use crate::model::time::{format_duration_ms, parse_duration_ms};
 
 /// A type a setting may have.
 pub trait Value {
-    /// Replaces the value by what `text` says; the error says what was expected.
+    /// Parses `text` and replaces the value. The error describes the expected syntax.
     fn set(&mut self, text: &str) -> Result<(), String>;
     /// The value as it would be written in a file.
     fn show(&self) -> String;
-    /// What may be written, in a word or two, for the documentation.
+    /// A short type name for the documentation.
     fn kind(&self) -> &'static str;
 }
 
@@ -30,23 +30,20 @@ pub trait Value {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    /// `n` binary kilobytes.
     pub const fn kib(n: u64) -> Self {
         Self(n << 10)
     }
 
-    /// `n` binary megabytes.
     pub const fn mib(n: u64) -> Self {
         Self(n << 20)
     }
 
-    /// `n` binary gigabytes.
     pub const fn gib(n: u64) -> Self {
         Self(n << 30)
     }
 }
 
-/// Suffixes, largest first, so that writing picks the largest that divides.
+/// Suffixes, largest first, so that formatting picks the largest unit that divides the size.
 const SIZES: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 impl fmt::Display for ByteSize {
@@ -129,7 +126,7 @@ macro_rules! whole {
     ($($ty:ty)*) => {$(
         impl Value for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
-                // Programs that write YAML make 3e+06 of three million.
+                // YAML generators write three million as 3e+06.
                 let whole = || text.parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
                 let number = text.parse().ok().or_else(|| <$ty>::try_from(whole()? as u64).ok());
                 *self = number.ok_or_else(|| format!("expected a whole number, got {text:?}"))?;
@@ -151,7 +148,7 @@ whole! { u32 u64 usize }
 
 impl Value for SocketAddr {
     fn set(&mut self, text: &str) -> Result<(), String> {
-        // As other programs take it: a port alone is that of all addresses.
+        // By convention, `:port` listens on all addresses.
         let host = text.strip_prefix("localhost:").map(|port| (Ipv4Addr::LOCALHOST, port));
         let port = host.or_else(|| text.strip_prefix(':').map(|port| (Ipv4Addr::UNSPECIFIED, port)));
         let address = match port {
@@ -171,12 +168,11 @@ impl Value for SocketAddr {
     }
 }
 
-/// Which log lines are written: a level, or directives of `tracing`.
+/// A log filter: a level or `tracing` directives.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLevel(String);
 
 impl LogLevel {
-    /// Lines of these directives.
     pub fn directives(&self) -> &str {
         &self.0
     }
@@ -234,11 +230,11 @@ impl Value for PathBuf {
     }
 }
 
-/// Several texts: a list in a file, with commas between them in a flag.
+/// A list of strings: a YAML list in a file, comma-separated in a flag.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Texts(pub Vec<String>);
 
-/// Between the texts of a list in a file: they may have commas.
+/// Separator for the items of a YAML list, which may contain commas.
 pub(super) const NEXT_TEXT: char = '\n';
 
 impl Value for Texts {
@@ -254,7 +250,7 @@ impl Value for Texts {
     }
 
     fn kind(&self) -> &'static str {
-        "texts"
+        "list of strings"
     }
 }
 
@@ -290,13 +286,13 @@ choice! {
     pub enum LogFormat {
         /// `ts=… level=info target=… msg="…" key=value`
         Logfmt = "logfmt",
-        /// One JSON object a line.
+        /// One JSON object per line.
         Json = "json",
     } kind "logfmt or json"
 }
 
 choice! {
-    /// Which parts this process plays.
+    /// The roles this process runs.
     pub enum Roles {
         /// Every role.
         All = "all",

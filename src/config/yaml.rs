@@ -1,9 +1,9 @@
-//! A YAML configuration file, walked key by key with its lines.
+//! Parses a YAML configuration file key by key, tracking line numbers.
 //!
-//! *Invariants:* a key is either a setting, a group, or refused; only inside `overrides` a limit nobody knows is skipped
-//! with a warning, so that a runtime file written for Mimir loads.
+//! *Invariants:* a key that is neither a setting nor a section is rejected. Only inside `overrides` is an unknown limit
+//! skipped with a warning, so that Mimir runtime files load.
 //!
-//! *Not here:* bounds (`Config::validate`).
+//! *Not here:* range checks (`Config::validate`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,14 +19,12 @@ use super::value::NEXT_TEXT;
 use super::{Config, keys_of, set_in, unknown};
 use crate::model::TenantId;
 
-/// A file that was read.
 #[derive(Debug)]
 pub(super) struct File {
-    /// What it says.
     pub config: Config,
-    /// What was skipped.
+    /// Warnings about skipped keys.
     pub warnings: Vec<String>,
-    /// Where its keys are.
+    /// The line number of each key.
     pub lines: BTreeMap<String, u64>,
 }
 
@@ -51,7 +49,7 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<File, String>
         config.set(&key, &text).map_err(|what| format!("line {line}: {key}: {what}"))?;
         lines.insert(key, line);
     }
-    // Overrides start from the limits of the same file, wherever in it these stand.
+    // Apply overrides last: they start from the file's `limits`, wherever that section appears.
     for Entry { tenant, key, text, line } in overrides {
         let Some(tenant) = tenant else { continue };
         let name = TenantId::new(&tenant).map_err(|what| format!("line {line}: overrides: {what}"))?;
@@ -67,13 +65,13 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<File, String>
     Ok(File { config, warnings, lines })
 }
 
-/// What a file says.
+/// The file's contents before variables are expanded and values parsed.
 #[derive(Default)]
 struct Found {
     entries: Vec<Entry>,
     alerting: Alerting,
     external_labels: BTreeMap<String, String>,
-    /// Where the sections are that have no settings.
+    /// Line numbers of `alerting` and `external_labels`, which have no entries.
     lines: BTreeMap<String, u64>,
 }
 
@@ -86,7 +84,7 @@ struct Entry {
     line: u64,
 }
 
-/// What the YAML library adds about a key that is there twice.
+/// A hint for programmers that the YAML library appends to duplicate key errors.
 const FOR_PROGRAMMERS: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 
 fn found(text: &str) -> Result<Found, String> {
@@ -106,13 +104,13 @@ fn found(text: &str) -> Result<Found, String> {
     Ok(out)
 }
 
-/// An error without the place that the library puts behind those that name their line themselves.
+/// Removes the location that the library appends if the error already starts with a line number.
 fn said_once(error: &str) -> String {
     let place = error.rfind(" at line ").filter(|_| error.starts_with("line "));
     place.map_or(error, |at| &error[..at]).to_owned()
 }
 
-/// Where in the file the walk is.
+/// The mapping that the visitor is currently in.
 enum Place {
     Top,
     Group(String),
@@ -132,7 +130,7 @@ impl<'de> DeserializeSeed<'de> for Walk<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, de: D) -> Result<(), D::Error> {
-        // A group with nothing below it is written as null.
+        // An empty section parses as null.
         de.deserialize_option(self)
     }
 }
@@ -200,7 +198,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
     }
 }
 
-/// The name of a limit that Mimir calls otherwise.
+/// Maps Mimir's name for a limit to Metrolith's.
 fn own_name(key: &str) -> &str {
     if key == "compactor_blocks_retention_period" { "retention" } else { key }
 }
@@ -208,7 +206,7 @@ fn own_name(key: &str) -> &str {
 /// Settings that may be lists.
 const LISTS: [&str; 2] = ["rule_files", "query.features"];
 
-/// A text or a list of them, as a setting reads it.
+/// A string or a list of strings, joined for `Value::set`.
 #[derive(Default)]
 struct OneOrMany(String);
 
@@ -219,7 +217,7 @@ impl<'de> Deserialize<'de> for OneOrMany {
             type Value = OneOrMany;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a text or a list of texts")
+                f.write_str("a string or a list of strings")
             }
 
             fn visit_str<E>(self, text: &str) -> Result<OneOrMany, E> {
@@ -239,13 +237,13 @@ impl<'de> Deserialize<'de> for OneOrMany {
     }
 }
 
-/// An error of the YAML library, which does not know the key.
+/// Prefixes an error from the YAML library with the key.
 fn named<E: serde::de::Error>(key: &str, why: &E) -> E {
     E::custom(format!("{key}: {why}"))
 }
 
 impl Walk<'_> {
-    /// Refuses a limit that is set by both of its names: one of them would decide what is removed.
+    /// Rejects a limit set under both of its names; otherwise one would silently decide which data is deleted.
     fn check_once<E: serde::de::Error>(&self, tenant: Option<&String>, key: &str, line: u64) -> Result<(), E> {
         let is_same = |entry: &&Entry| entry.tenant.as_ref() == tenant && entry.key == key;
         match self.out.entries.iter().find(is_same) {
@@ -262,7 +260,7 @@ impl Walk<'_> {
         if !self.known.contains(&key) {
             return Err(A::Error::custom(format!("line {line}: {}", unknown(&key, self.known))));
         }
-        // Nothing after the colon is the empty text.
+        // A missing value is the empty string.
         let text = match LISTS.contains(&key.as_str()) {
             true => map.next_value::<Option<OneOrMany>>()?.unwrap_or_default().0,
             false => map.next_value::<Option<String>>().map_err(|e| named(&key, &e))?.unwrap_or_default(),
