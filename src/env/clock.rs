@@ -2,13 +2,21 @@
 //!
 //! *Invariants:* the monotonic clock never goes back. Wall time may jump; nothing that must be ordered relies on it.
 //!
+//! *Terms:*
+//! - *machine time*: this host's wall clock.
+//! - *cluster time*: the time the nodes agree on, as an interval from the earliest to the latest plausible value.
+//!
+//! *Flow:*
+//! 1. A [`ClusterClock`] starts on machine time.
+//! 2. After a comparison with other nodes, it adds the agreed offsets to the monotonic clock.
+//!
 //! *Not here:* agreeing on the time with other nodes (`node::clocks`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A clock that differs by more from the others is wrong, milliseconds.
+/// Maximum offset from the other nodes' clocks before a clock counts as wrong, in milliseconds.
 pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 
 /// A source of time.
@@ -17,8 +25,8 @@ pub trait Clock: Send + Sync + 'static {
     fn now_ms(&self) -> i64;
     /// Time since some fixed moment of this process.
     fn monotonic(&self) -> Duration;
-    /// As [`Self::now_ms`], by the latest clock that may be right: two nodes may disagree. A sample is from the future
-    /// only by this time.
+    /// Like [`Self::now_ms`], but the latest plausible time, since two nodes may disagree. A sample is in the future
+    /// only if it is after this time.
     fn latest_ms(&self) -> i64 {
         self.now_ms()
     }
@@ -26,16 +34,16 @@ pub trait Clock: Send + Sync + 'static {
     fn machine_ms(&self) -> i64 {
         self.now_ms()
     }
-    /// How far a time is outside of what may be right now, milliseconds; 0 inside.
+    /// Signed distance of `ms` from the interval of plausible current times, in milliseconds; 0 inside it.
     fn off_by(&self, ms: i64) -> i64 {
         let (now, latest) = (self.now_ms(), self.latest_ms());
         if ms < now { ms - now } else { (ms - latest).max(0) }
     }
-    /// Whether the time is known to be right: a node of a cluster compares its clock with the others first.
+    /// Whether the time can be trusted. A cluster node must first compare its clock with the other nodes.
     fn is_compared(&self) -> bool {
         true
     }
-    /// Processor time this thread has used so far, where that is known.
+    /// CPU time used by this thread so far, if available.
     fn thread_cpu(&self) -> Option<Duration> {
         None
     }
@@ -47,7 +55,7 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
-    /// The machine's clock; its monotonic time begins now.
+    /// Creates a clock whose monotonic time starts now.
     #[allow(clippy::disallowed_methods, reason = "the one place that reads the machine's clock")]
     pub fn new() -> Self {
         Self { origin: Instant::now() }
@@ -76,30 +84,30 @@ impl Clock for SystemClock {
     }
 }
 
-/// The time that the nodes of a cluster agree on: this machine's monotonic clock, and how far the wall clocks of the nodes are
-/// ahead of it. Until it is told that, it shows what the machine does.
+/// The time that the cluster's nodes agree on: this machine's monotonic clock plus an offset derived from their wall
+/// clocks. Returns machine time until the offset is set.
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
-    /// To be added to monotonic milliseconds: for the earliest and for the latest time that may be right.
+    /// Offsets from monotonic time to the earliest and the latest plausible time, in milliseconds.
     ahead_ms: [AtomicI64; 2],
 }
 
-/// The offsets of a cluster clock before it was compared.
+/// The offset before the first clock comparison.
 const UNKNOWN: i64 = i64::MIN;
 
 impl ClusterClock {
-    /// The clock of a node that has not compared it yet.
+    /// Creates a clock that has not been compared yet.
     pub fn new(machine: Arc<dyn Clock>) -> Self {
         Self { machine, ahead_ms: [AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN)] }
     }
 
-    /// Says how far the cluster's time is ahead of this machine's monotonic clock, at least and at most.
+    /// Sets the minimum and maximum offset of cluster time from this machine's monotonic clock.
     pub fn set_ahead(&self, [earliest, latest]: [i64; 2]) {
         self.ahead_ms[0].store(earliest, Ordering::Relaxed);
         self.ahead_ms[1].store(latest, Ordering::Relaxed);
     }
 
-    /// What [`Self::set_ahead`] said last.
+    /// The offsets last passed to [`Self::set_offsets`].
     pub fn ahead(&self) -> Option<[i64; 2]> {
         let ahead = [0, 1].map(|side| self.ahead_ms[side].load(Ordering::Relaxed));
         (!ahead.contains(&UNKNOWN)).then_some(ahead)
@@ -139,14 +147,13 @@ impl Clock for ClusterClock {
     }
 }
 
-/// A clock that stands still until told otherwise.
+/// A clock that only moves when it is set.
 #[derive(Default)]
 pub struct ManualClock {
     now_ms: AtomicI64,
 }
 
 impl ManualClock {
-    /// A clock standing at `now_ms`.
     pub fn at(now_ms: i64) -> Self {
         Self { now_ms: AtomicI64::new(now_ms) }
     }

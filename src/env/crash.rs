@@ -1,4 +1,4 @@
-//! Crash points: places where a test may stop the process as if the power had gone.
+//! Crash points, at which a test can abort the process to mimic a power loss.
 //!
 //! *Invariants:* without `METROLITH_CRASH_AT` in the environment a point is one atomic load.
 //!
@@ -15,7 +15,7 @@ struct Plan {
     left: AtomicU64,
 }
 
-/// Aborts the process if the environment asks for a crash here.
+/// Aborts the process if `METROLITH_CRASH_AT` selects this point.
 pub fn point(name: &str) {
     static PLAN: OnceLock<Option<Plan>> = OnceLock::new();
     let plan = PLAN.get_or_init(|| {
@@ -27,7 +27,7 @@ pub fn point(name: &str) {
         && plan.name == name
         && plan.left.fetch_sub(1, Ordering::SeqCst) == 1
     {
-        eprintln!("crash point {name} reached, aborting as {VARIABLE} asks");
+        eprintln!("crash point {name} reached, aborting as requested by {VARIABLE}");
         std::process::abort();
     }
 }

@@ -1,24 +1,24 @@
-//! How many files and sockets this process may have open.
+//! The process's file descriptor limit.
 //!
 //! *Invariants:* the limit is raised once, when a node starts; nothing lowers it.
 //!
-//! *Not here:* who takes how many (`api::http::server`).
+//! *Not here:* budgeting descriptors (`api::http::server`).
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit to the hard one, which systems keep apart only for programs that use `select`.
+/// Raises the soft limit to the hard limit. Systems keep it lower only for programs that use `select`.
 pub fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {
         return;
     }
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => tracing::debug!(from = current, to = maximum, "raised the limit of open files"),
-        Err(e) => tracing::warn!(limit = current, error = %e, "cannot raise the limit of open files (ulimit -n)"),
+        Ok(()) => tracing::debug!(from = current, to = maximum, "raised the open file limit"),
+        Err(e) => tracing::warn!(limit = current, error = %e, "cannot raise the open file limit (ulimit -n)"),
     }
 }
 
-/// Most files and sockets that may be open at once.
+/// The maximum number of open files and sockets.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

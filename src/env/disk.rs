@@ -1,10 +1,20 @@
-//! Disks: files whose bytes are durable only once synced, and directories whose entries are too.
+//! The disk abstraction: file contents and directory entries are durable only once synced.
 //!
-//! *Invariants:* what was written before a successful [`DiskFile::sync`] survives power loss; a created, renamed or
-//! removed name survives only after [`Disk::sync_dir`]. Nobody may rely on more than that: [`SimDisk`] takes the rest away.
-//! Want of space is always [`io::ErrorKind::StorageFull`], also where only a quota is used up.
+//! *Invariants:*
+//! - Data written before a successful [`DiskFile::sync`] survives power loss.
+//! - A create, rename or remove survives only after [`Disk::sync_dir`].
+//! - Callers may rely on nothing more: [`SimDisk`] can discard everything else.
+//! - Lack of space, including an exhausted quota, is always [`io::ErrorKind::StorageFull`].
 //!
-//! *Not here:* what the bytes mean.
+//! *Terms:*
+//! - *name*: a directory entry.
+//! - *device time*: the simulated latency of an operation.
+//!
+//! *Flow:*
+//! 1. Create a file, write it and sync it.
+//! 2. Sync its directory to make the name durable.
+//!
+//! *Not here:* file formats.
 
 mod sim;
 #[cfg(test)]
@@ -21,30 +31,29 @@ use rustix::io::Errno;
 
 pub use sim::SimDisk;
 
-/// A place with files.
+/// A real or simulated file system.
 pub trait Disk: Send + Sync + 'static {
     /// Creates an empty file, or empties an existing one.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Gives a file another name, replacing what had that name, atomically.
+    /// Renames a file atomically, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Removes a name.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// The names of the files directly in `dir`, sorted.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
-    /// Makes a directory and its parents, durably.
+    /// Creates a directory and its parents durably.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
     /// Makes the names in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// How long the next operation takes, where time is simulated: whoever would block on the disk then waits as a task.
-    /// `None` on a disk that takes real time, which is kept away from the threads of tasks.
+    /// The simulated latency of the next operation; callers sleep for it asynchronously instead of blocking. `None` for
+    /// a real disk, whose I/O must run off the async worker threads.
     fn device_time(&self) -> Option<Duration> {
         None
     }
 }
 
-/// Does `work`, which blocks on `disk`, where it holds up no tasks.
+/// Runs `work`, which blocks on `disk`, without stalling async tasks.
 pub async fn blocking<T: Send + 'static>(disk: &dyn Disk, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match disk.device_time() {
         None => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
@@ -67,8 +76,8 @@ pub trait DiskFile: Send + Sync {
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Makes everything written so far durable, with the length (fdatasync). An error is final: what was
-    /// written may be lost although it can still be read.
+    /// Makes all written data and the file length durable (fdatasync). An error cannot be retried: the data may be lost
+    /// even though it is still readable.
     fn sync(&self) -> io::Result<()>;
 
     /// Fills `buf` from `offset` or fails with `UnexpectedEof`.
@@ -92,11 +101,10 @@ pub struct SystemDisk;
 
 struct SystemFile(fs::File);
 
-/// An error of the machine's disk as callers expect it: a used-up quota, and a process or system that may open no more
-/// files, are a full disk. Callers wait until there is room again.
+/// Maps an exhausted quota or file descriptor limit to `StorageFull`, on which callers wait and retry.
 ///
-/// Others stay what they are, and end the node. A file over the size that is allowed (EFBIG) does not fit either when space is
-/// freed, and a file system that became read-only (EROFS) did so because it is damaged.
+/// Other errors are unchanged and stop the node. Freeing space does not help a file that is too large (EFBIG), and a
+/// file system that became read-only (EROFS) is damaged.
 fn told(e: io::Error) -> io::Error {
     let too_many_files = matches!(Errno::from_io_error(&e), Some(Errno::MFILE | Errno::NFILE));
     let waits = too_many_files || e.kind() == io::ErrorKind::QuotaExceeded;
@@ -137,7 +145,7 @@ impl Disk for SystemDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let missing = dir.ancestors().take_while(|d| !d.as_os_str().is_empty() && !d.exists()).count();
         fs::create_dir_all(dir).map_err(told)?;
-        // Whoever made it before may have ended at this point.
+        // Sync even if the directory existed: an earlier process may have crashed between creating and syncing it.
         for made in dir.ancestors().take(missing.max(1)) {
             match made.parent() {
                 Some(parent) if !parent.as_os_str().is_empty() => self.sync_dir(parent)?,

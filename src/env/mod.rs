@@ -1,7 +1,15 @@
-//! The outside world behind seams: clock, crash points, disk, randomness, network.
+//! Replaceable interfaces to the outside world: clocks, crash points, disk and randomness.
 //!
-//! *Invariants:* nothing below this module reads a clock, a disk or a random number in another way, so that a whole
-//! cluster can run in a simulator from a seed.
+//! *Invariants:* modules built on this one access time, disk and randomness only through it, so that a whole cluster
+//! can be simulated from a seed.
+//!
+//! *Terms:*
+//! - *simulation*: a deterministic run on one thread.
+//! - *crash point*: a named location at which a test can abort the process.
+//!
+//! *Flow:*
+//! 1. Components receive a [`Clock`], [`Disk`] or [`Rng`] when they are built.
+//! 2. A real node passes the system implementations; tests pass simulated ones.
 
 pub mod clock;
 pub mod crash;

@@ -1,4 +1,4 @@
-//! Randomness: the machine's, or a sequence fixed by a seed.
+//! Random numbers, from the system or from a seed.
 //!
 //! *Invariants:* equal seeds give equal sequences.
 //!
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A source of random numbers.
 pub trait Rng: Send + Sync + 'static {
-    /// 64 uniform bits.
+    /// Returns 64 uniformly distributed bits.
     fn next_u64(&self) -> u64;
 
     /// A number in `0..n`; 0 when `n` is 0.
@@ -18,7 +18,6 @@ pub trait Rng: Send + Sync + 'static {
     }
 }
 
-/// The machine's randomness.
 #[derive(Default)]
 pub struct SystemRng;
 
@@ -32,17 +31,17 @@ thread_local! {
     static FIXED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on what this thread [draws](drawn) is the sequence of `seed`: a simulation runs on one thread.
+/// Makes [`random_u64`] on this thread return the sequence of `seed`. A simulation runs on one thread.
 pub fn fix(seed: u64) {
     FIXED.set(Some(seed));
 }
 
-/// Whether this thread simulates.
+/// Whether this thread is seeded, and therefore runs a simulation.
 pub fn is_fixed() -> bool {
     FIXED.get().is_some()
 }
 
-/// The machine's randomness, or the next number of a thread's [fixed](fix) sequence.
+/// Returns a system random number, or the next in the sequence if the thread is [seeded](seed_thread).
 pub fn drawn() -> u64 {
     let Some(state) = FIXED.get() else { return rand::random() };
     let sequence = SeededRng::new(state);
@@ -57,7 +56,6 @@ pub struct SeededRng {
 }
 
 impl SeededRng {
-    /// The sequence of `seed`.
     pub fn new(seed: u64) -> Self {
         Self { state: AtomicU64::new(seed) }
     }

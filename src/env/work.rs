@@ -1,13 +1,13 @@
-//! Work that would hold up tasks: on a thread of its own, or in place where a simulation has only one.
+//! Runs CPU-heavy work on a blocking thread, or inline in a single-threaded simulation.
 //!
-//! *Invariants:* in a simulation nothing runs beside the tasks, so equal seeds give equal orders of events.
+//! *Invariants:* a simulation starts no other threads, so equal seeds give the same order of events.
 
 use tokio::runtime::Handle;
 use tokio::task::{JoinError, spawn_blocking};
 
 use super::rng;
 
-/// Does `work`, between whose awaits much is computed, where it holds up no tasks; an error if it panics or the process ends.
+/// Runs a CPU-heavy future without stalling async tasks. Fails if it panics or the runtime shuts down.
 pub async fn apart<F>(work: F) -> Result<F::Output, JoinError>
 where
     F: Future<Output: Send> + Send + 'static,

@@ -1,4 +1,4 @@
-//! A disk in memory that forgets, at a crash, whatever was not synced.
+//! An in-memory disk that can lose unsynced data in a crash.
 //!
 //! *Invariants:* equal seeds and equal operations give equal outcomes. At a crash each unsynced write is lost, kept or
 //! torn at arbitrary bytes, in any order; each unsynced name change is lost or kept. What was synced is never touched.
@@ -24,13 +24,13 @@ pub struct SimDisk {
 struct State {
     rng: SeededRng,
     inodes: Vec<Inode>,
-    /// Names as the process sees them, as the platters have them, and the changes between the two.
+    /// Directory entries as the process sees them, their durable state, and the unsynced changes between the two.
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
     changes: Vec<Change>,
-    /// Handles opened before the last crash are dead.
+    /// Boot counter; handles from an earlier boot are invalid.
     boot: u64,
-    /// Mutating operations since the last crash, and the one at which the power goes.
+    /// Mutating operations since the last crash, and the operation at which power is lost.
     operations: u64,
     crash_at: Option<u64>,
     down: bool,
@@ -81,7 +81,7 @@ struct SimFile {
 }
 
 impl SimDisk {
-    /// An empty disk whose misfortunes follow from `seed`.
+    /// Creates an empty disk whose faults are determined by `seed`.
     pub fn new(seed: u64) -> Self {
         let state = State {
             rng: SeededRng::new(seed),
@@ -99,14 +99,14 @@ impl SimDisk {
         Self { state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The power goes at the `n`-th mutating operation from now (1 is the next): it may or may not have happened, it
-    /// fails, and so does everything after it until [`SimDisk::crash`].
+    /// Schedules a power loss at the `n`-th mutating operation from now (1 is the next). That operation fails but may
+    /// still take effect. All later ones fail until [`SimDisk::crash`].
     pub fn crash_at(&self, n: u64) {
         let mut state = self.state.lock();
         state.crash_at = Some(state.operations + n);
     }
 
-    /// Whether the moment set by [`SimDisk::crash_at`] has come.
+    /// Whether the power loss scheduled by [`SimDisk::crash_at`] has happened.
     pub fn is_down(&self) -> bool {
         self.state.lock().down
     }
@@ -116,7 +116,7 @@ impl SimDisk {
         self.state.lock().operations
     }
 
-    /// Power loss and power return: decides what became of everything unsynced. Open handles are dead.
+    /// Simulates a power cycle: randomly keeps or loses unsynced changes, and invalidates open handles.
     pub fn crash(&self) {
         let mut state = self.state.lock();
         let State { rng, inodes, durable_names, changes, .. } = &mut *state;
@@ -136,7 +136,7 @@ impl SimDisk {
         state.failing_syncs = false;
     }
 
-    /// The process dies and comes back, the machine stays up: unsynced bytes can be read, and are as unsynced as before.
+    /// Simulates a process restart without power loss: unsynced data stays readable and unsynced.
     pub fn restart(&self) {
         let mut state = self.state.lock();
         state.boot += 1;
@@ -145,12 +145,12 @@ impl SimDisk {
         state.down = false;
     }
 
-    /// Whether writes fail for lack of space.
+    /// Sets whether writes fail for lack of space.
     pub fn set_full(&self, full: bool) {
         self.state.lock().full = full;
     }
 
-    /// Whether file syncs fail; what they should have made durable never will be.
+    /// Sets whether file syncs fail. The writes covered by a failed sync never become durable.
     pub fn set_failing_syncs(&self, failing: bool) {
         self.state.lock().failing_syncs = failing;
     }
@@ -161,7 +161,7 @@ impl SimDisk {
         state.names.get(path).map(|&inode| state.inodes[inode].seen.clone())
     }
 
-    /// Replaces a file's bytes, durably: rot, or a hand in the machine.
+    /// Durably replaces a file's contents, to simulate bit rot or tampering.
     pub fn corrupt(&self, path: &Path, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         if let Some(&inode) = state.names.get(path) {
@@ -169,7 +169,7 @@ impl SimDisk {
         }
     }
 
-    /// An independent copy of everything, with its own `seed`: one run, many fates.
+    /// Returns an independent copy with its own `seed`, to explore several crash outcomes of one run.
     pub fn fork(&self, seed: u64) -> Self {
         let copy = Self::new(seed);
         {
@@ -220,7 +220,7 @@ fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 impl State {
-    /// Counts an operation; an error once the power is gone. `true`: this is the operation at which it goes.
+    /// Counts an operation. Returns `true` if power is lost during it, and an error if power was already lost.
     fn step(&mut self) -> io::Result<bool> {
         if self.down {
             return Err(io::Error::other("the simulated disk is down"));
@@ -248,7 +248,7 @@ impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
         state.step()?;
-        // Always a new inode: an existing file is emptied by taking its name.
+        // Always use a new inode: an existing file is truncated by relinking its name.
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.change(Change::Link(path.to_owned(), inode), Change::Link(path.to_owned(), inode));

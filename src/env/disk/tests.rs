@@ -17,7 +17,7 @@ fn a_crash_keeps_what_was_synced_and_nothing_that_was_never_written() {
         disk.sync_dir(Path::new("/d")).unwrap();
         file.write_at(8, b"unsynced").unwrap();
         disk.crash();
-        assert!(file.read_at(0, &mut [0; 1]).is_err(), "handles die with the power");
+        assert!(file.read_at(0, &mut [0; 1]).is_err(), "a crash invalidates handles");
         let got = disk.contents(Path::new(A)).unwrap();
         assert_eq!(&got[..8], b"durable!");
         for (i, b) in got[8..].iter().enumerate() {
