@@ -1,10 +1,19 @@
-//! What the process says about itself: log lines and metrics.
+//! The process's own logs and metrics.
 //!
-//! *Invariants:* every metric of Metrolith's own begins with `metrolith_` (the root adds it; modules register plain
-//! names); those about the process keep the names every exporter uses (`process_*`). No metric is global: a module gets
-//! a registry, registers, keeps its handles.
+//! *Invariants:*
+//! - Metrolith's metrics start with `metrolith_`. Modules register plain names and the root registry adds the prefix.
+//! - Process metrics keep their standard `process_*` names.
+//! - No metric is global: a module registers its metrics in the registry it is given and keeps the handles.
 //!
-//! *Not here:* the HTTP route (`api`), what modules count (their `Metrics`).
+//! *Terms:*
+//! - *exposition*: a text format for metrics, Prometheus or OpenMetrics.
+//!
+//! *Flow:*
+//! 1. [`init_logs`] installs the log subscriber.
+//! 2. Modules register their metrics in a [`RootRegistry`].
+//! 3. [`RootRegistry::finish`] returns [`Metrics`], which is encoded on each scrape.
+//!
+//! *Not here:* the HTTP route (`api`), the metrics of each module (its `Metrics`).
 
 pub mod exposition;
 mod logfmt;
@@ -26,13 +35,13 @@ use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 pub use exposition::Exposition;
 
-/// The label of metrics that are about one tenant.
+/// The label of per-tenant metrics.
 const TENANT: &str = "tenant";
 
 /// Why telemetry could not be set up or read.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Somebody installed another log subscriber before.
+    /// Another log subscriber is already installed.
     #[error("installing the log subscriber")]
     Installed(#[source] tracing_subscriber::util::TryInitError),
     /// A metric could not be written.
@@ -46,20 +55,20 @@ impl HasKind for Error {
     }
 }
 
-/// Libraries that tell their own story at `info`; a directive of the same name in `log.level` replaces these. The two parts of
-/// openraft complain of every group that stops; what else they say is an answer, too, and told by who gets it.
+/// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
+/// them. The two openraft modules log an error whenever a group stops. Their other errors are also returned to the
+/// caller, which logs them.
 const QUIET: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 
-/// Which lines are written; can be changed at any time.
+/// A handle for changing the log level at run time.
 #[derive(Clone)]
 pub struct LogFilter(reload::Handle<EnvFilter, tracing_subscriber::Registry>);
 
 impl LogFilter {
-    /// Has another level take effect.
     pub fn set(&self, level: &LogLevel) {
         if let Err(e) = self.0.reload(filter_of(level)) {
-            tracing::error!(error = %e, "the log level stays as it is");
+            tracing::error!(error = %e, "cannot change the log level");
         }
     }
 }
@@ -81,23 +90,23 @@ pub fn init_logs(log: &config::Log) -> Result<LogFilter, Error> {
     Ok(LogFilter(handle))
 }
 
-/// The registry of all metrics while the process is being built; [`Root::finish`] makes it readable.
+/// The registry of all metrics during startup; [`RootRegistry::finish`] makes it readable.
 pub struct Root(Registry);
 
 impl Root {
-    /// A root that already knows the metrics of the process.
+    /// Creates a registry that contains the process metrics.
     pub fn new() -> Self {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(process::Process));
         Self(registry)
     }
 
-    /// Where modules register, with names that lack the `metrolith_`.
+    /// The registry for module metrics; it adds the `metrolith_` prefix.
     pub fn modules(&mut self) -> &mut Registry {
         self.0.sub_registry_with_prefix("metrolith")
     }
 
-    /// Where metrics are registered that dashboards know by the names of other programs.
+    /// The registry for metrics that keep other programs' names, for compatibility with dashboards.
     pub fn known(&mut self) -> &mut Registry {
         &mut self.0
     }
@@ -119,12 +128,12 @@ impl Default for Root {
 pub struct Metrics(Arc<Registry>);
 
 impl Metrics {
-    /// All metrics as messages.
+    /// All metrics as protobuf messages.
     pub fn families(&self) -> Result<Vec<MetricFamily>, Error> {
         prometheus_protobuf::encode(&self.0).map_err(Error::Encode)
     }
 
-    /// The same without what is about other tenants than this one.
+    /// Like [`Self::families`], without the metrics about other tenants.
     pub fn families_for(&self, tenant: &TenantId) -> Result<Vec<MetricFamily>, Error> {
         let mut families = self.families()?;
         for family in &mut families {
@@ -144,7 +153,7 @@ impl Metrics {
         })
     }
 
-    /// All metrics as OpenMetrics text, without what is about other tenants than this one.
+    /// All metrics as OpenMetrics text, except those about other tenants.
     pub fn encode_for(&self, tenant: &TenantId) -> Result<String, Error> {
         Ok(exposition::without_others(&self.encode(Exposition::OpenMetrics)?, TENANT, tenant.as_str()))
     }

@@ -1,10 +1,10 @@
-//! Metrics as text: OpenMetrics 1.0 as the registry writes it, or Prometheus 0.0.4 made from that.
+//! Text exposition of metrics: OpenMetrics 1.0 from the registry, or its conversion to Prometheus 0.0.4.
 //!
-//! *Invariants:* both forms hold the same samples; the older one lacks units and exemplars, which it cannot say.
+//! *Invariants:* both formats hold the same samples. The Prometheus format cannot express units or exemplars.
 //!
 //! *Not here:* the metrics (`telemetry`), the route (`api`).
 
-/// A form of the metrics page.
+/// A text exposition format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exposition {
     /// `text/plain; version=0.0.4`
@@ -14,7 +14,7 @@ pub enum Exposition {
 }
 
 impl Exposition {
-    /// What the client likes best by its `Accept` header; without one, Prometheus.
+    /// Picks the format preferred by the `Accept` header; the default is Prometheus.
     pub fn from_accept(accept: Option<&str>) -> Self {
         let (mut best, mut best_weight) = (Self::Prometheus, 0.0);
         for range in accept.unwrap_or_default().split(',') {
@@ -32,7 +32,7 @@ impl Exposition {
         best
     }
 
-    /// The `Content-Type` of the answer.
+    /// The `Content-Type` of the response.
     pub fn content_type(self) -> &'static str {
         match self {
             Self::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
@@ -41,7 +41,7 @@ impl Exposition {
     }
 }
 
-/// OpenMetrics text in the words of Prometheus 0.0.4.
+/// Converts OpenMetrics text to Prometheus 0.0.4.
 pub(super) fn to_prometheus(openmetrics: &str) -> String {
     let mut out = String::with_capacity(openmetrics.len());
     let mut help = None;
@@ -49,7 +49,7 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
         if let Some(rest) = line.strip_prefix("# HELP ") {
             help = rest.split_once(' ');
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|rest| rest.split_once(' ')) {
-            // The family of a counter is named without `_total` there and with it here.
+            // A counter family's name includes `_total` in the Prometheus format, but not in OpenMetrics.
             let (suffix, kind) = match kind {
                 "counter" => ("_total", kind),
                 "info" => ("_info", "gauge"),
@@ -67,9 +67,9 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
     out
 }
 
-/// OpenMetrics text without the samples that have another value of a label than this one.
+/// Removes the samples whose `label` has a value other than `value` from OpenMetrics text.
 pub(super) fn without_others(openmetrics: &str, label: &str, value: &str) -> String {
-    // Inside of a value quotes are escaped, so neither of them can stand there.
+    // Quotes inside label values are escaped, so neither pattern can match there.
     let (first, later) = (format!("{{{label}=\""), format!(",{label}=\""));
     let own = format!("{value}\"");
     let is_other = |line: &str| {
@@ -79,7 +79,7 @@ pub(super) fn without_others(openmetrics: &str, label: &str, value: &str) -> Str
     openmetrics.split_inclusive('\n').filter(|line| !is_other(line)).collect()
 }
 
-/// A sample line up to where its exemplar begins.
+/// Strips the exemplar from a sample line.
 fn without_exemplar(line: &str) -> &str {
     let (mut quoted, mut escaped) = (false, false);
     for (at, c) in line.char_indices() {

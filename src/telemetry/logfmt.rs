@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Writes `ts= level= target= msg= …fields …fields of the spans around`.
+/// Writes `ts= level= target= msg=`, the event's fields, and the fields of the enclosing spans.
 pub(super) struct Logfmt;
 
 impl<S, N> FormatEvent<S, N> for Logfmt
@@ -57,7 +57,7 @@ impl<'w> FormatFields<'w> for Fields {
 
 struct Pairs<'w> {
     to: Writer<'w>,
-    /// Reused between fields.
+    /// Buffer reused between fields.
     value: String,
     outcome: fmt::Result,
 }

@@ -1,6 +1,6 @@
-//! Metrics about the process: memory, processor, files, and which build it is.
+//! Process metrics: memory, CPU, file descriptors and build information.
 //!
-//! *Invariants:* a figure that cannot be read is left out, never written as zero.
+//! *Invariants:* a value that cannot be read is omitted, never reported as zero.
 //!
 //! *Not here:* metrics of modules.
 
@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 
-/// Clock ticks a second in `/proc/*/stat`: 100 on every Linux (`USER_HZ` is part of its ABI).
+/// Clock ticks per second in `/proc/*/stat`: 100 on every Linux (`USER_HZ` is part of its ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads `/proc/self` and the allocator at each scrape.
@@ -24,10 +24,10 @@ impl Collector for Process {
     fn encode(&self, mut to: DescriptorEncoder) -> fmt::Result {
         if let Some(stat) = Stat::read() {
             let cpu = ConstCounter::new(stat.cpu_seconds);
-            counter(&mut to, "process_cpu_seconds", "User and system time spent", &cpu)?;
+            counter(&mut to, "process_cpu_seconds", "User and system CPU time spent", &cpu)?;
             gauge(&mut to, "process_resident_memory_bytes", "Resident memory", stat.resident_bytes)?;
             gauge(&mut to, "process_virtual_memory_bytes", "Virtual memory", stat.virtual_bytes)?;
-            gauge(&mut to, "process_threads", "Threads", stat.threads)?;
+            gauge(&mut to, "process_threads", "Number of threads", stat.threads)?;
             if let Some(boot) = boot_seconds() {
                 let start = boot + stat.start_seconds_after_boot;
                 gauge(&mut to, "process_start_time_seconds", "Start of the process, Unix time", start)?;
@@ -37,11 +37,11 @@ impl Collector for Process {
             gauge(&mut to, "process_open_fds", "Open file descriptors", fds.count() as f64)?;
         }
         if let Some((allocated, resident)) = allocator() {
-            gauge(&mut to, "metrolith_memory_allocated_bytes", "Bytes the program asked for and holds", allocated)?;
-            gauge(&mut to, "metrolith_memory_resident_bytes", "Bytes the allocator holds of the system", resident)?;
+            gauge(&mut to, "metrolith_memory_allocated_bytes", "Bytes currently allocated", allocated)?;
+            gauge(&mut to, "metrolith_memory_resident_bytes", "Resident bytes held by the allocator", resident)?;
         }
         let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
-        build.encode(to.encode_descriptor("metrolith_build", "The build", None, build.metric_type())?)
+        build.encode(to.encode_descriptor("metrolith_build", "Build information", None, build.metric_type())?)
     }
 }
 
@@ -54,7 +54,7 @@ fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, value: &ConstCoun
     value.encode(to.encode_descriptor(name, help, None, value.metric_type())?)
 }
 
-/// What `/proc/self/stat` says.
+/// Fields of `/proc/self/stat`.
 struct Stat {
     cpu_seconds: f64,
     threads: f64,
@@ -66,7 +66,7 @@ struct Stat {
 impl Stat {
     fn read() -> Option<Self> {
         let stat = Self::parse(&fs::read_to_string("/proc/self/stat").ok()?)?;
-        // Pages of `stat` may be larger than 4 KiB; `status` has kilobytes.
+        // `stat` counts pages, which may be larger than 4 KiB; `status` reports kilobytes.
         let status = fs::read_to_string("/proc/self/status").ok()?;
         let kib = status.lines().find_map(|l| l.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
         Some(Self { resident_bytes: kib.parse::<f64>().ok()? * 1024.0, ..stat })
