@@ -1,4 +1,5 @@
-//! The program of this crate. It is an example and no binary so that `cargo install --git` finds one program in this repository.
+//! The chaos runner. It is an example rather than a binary so that `cargo install --git` finds only one binary in this
+//! repository.
 
 use std::process::ExitCode;
 

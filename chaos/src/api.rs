@@ -1,8 +1,8 @@
-//! What a node is asked over HTTP.
+//! The HTTP client for the nodes.
 //!
-//! *Invariants:* a write whose connection was never made is told apart from one whose end nobody knows.
+//! *Invariants:* a write that never connected is distinguished from one with an unknown outcome.
 //!
-//! *Not here:* what the answers mean (`check`, `cluster`).
+//! *Not here:* interpreting responses (`check`, `cluster`).
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ struct Sample {
     timestamp: i64,
 }
 
-/// The body of a remote write of one step of a batch.
+/// Encodes the remote-write body for one step of a batch.
 pub fn body(shape: &Shape, batch: usize, step: usize) -> Result<Vec<u8>> {
     let t = shape.time(step);
     let label = |name: &str, value: String| Label { name: name.to_owned(), value };
@@ -62,29 +62,27 @@ pub fn body(shape: &Shape, batch: usize, step: usize) -> Result<Vec<u8>> {
     Ok(snap::raw::Encoder::new().compress_vec(&request.encode_to_vec())?)
 }
 
-/// How a write ended.
 #[derive(Debug)]
 pub enum Written {
-    /// 2xx.
+    /// The node returned 2xx.
     Acked,
     /// No connection was made: nothing was sent.
     Unsent,
-    /// Nobody knows: no answer, or one that says "perhaps later".
+    /// The outcome is unknown: no response, or a retryable error.
     Unknown(String),
-    /// The node says the samples are not acceptable.
+    /// The node rejected the samples permanently.
     Refused(String),
 }
 
-/// Speaks HTTP to nodes.
 #[derive(Debug, Clone)]
 pub struct Api {
     client: reqwest::Client,
 }
 
 impl Api {
-    /// With its own connections.
+    /// Creates a client with its own connection pool.
     pub fn new() -> Result<Self> {
-        // Answers are compared byte by byte; packing them would only take time from the nodes.
+        // Responses are compared byte for byte; compression would only cost the nodes CPU time.
         let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
         let client = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(1));
         let client = client.default_headers(headers).build()?;
@@ -114,7 +112,7 @@ impl Api {
         }
     }
 
-    /// Asks for the samples of a batch in the steps `from` to `to`; the bytes of the answer.
+    /// Queries the samples in `read` (batch, first step, last step) and returns the response body.
     pub async fn read(
         &self,
         url: &str,
@@ -125,7 +123,7 @@ impl Api {
         self.query(url, &selector(shape, read), shape.time(read.2), patience).await
     }
 
-    /// Has the same samples counted.
+    /// Counts the samples in `read` (batch, first step, last step) with an aggregation query.
     pub async fn count(
         &self,
         url: &str,
@@ -137,12 +135,12 @@ impl Api {
         let answer: Value = serde_json::from_slice(&self.query(url, &query, shape.time(read.2), patience).await?)?;
         match answer["data"]["result"].as_array().map(Vec::as_slice) {
             Some([]) => Ok(0),
-            Some([sum]) => Ok(sum["value"][1].as_str().context("no number in the answer")?.parse()?),
+            Some([sum]) => Ok(sum["value"][1].as_str().context("no number in the response")?.parse()?),
             _ => bail!("not a sum: {answer}"),
         }
     }
 
-    /// The answer to an instant query.
+    /// Runs an instant query and returns the response body.
     pub async fn query(&self, url: &str, query: &str, t: i64, patience: Duration) -> Result<Vec<u8>> {
         let time = format!("{}.{:03}", t / 1000, t % 1000);
         let path = format!("{url}/api/v1/query");
@@ -154,13 +152,13 @@ impl Api {
         Ok(answer.bytes().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.to_vec())
     }
 
-    /// Whether a node takes requests.
+    /// Whether a node's `/-/ready` returns 200.
     pub async fn ready(&self, url: &str) -> bool {
         let request = self.client.get(format!("{url}/-/ready")).timeout(Duration::from_secs(1));
         request.send().await.is_ok_and(|answer| answer.status() == 200)
     }
 
-    /// What a node says of the cluster.
+    /// Fetches the cluster status from a node.
     pub async fn status(&self, url: &str) -> Result<Value> {
         let request = self.client.get(format!("{url}/api/v1/cluster")).timeout(Duration::from_secs(5));
         let answer = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
@@ -168,7 +166,7 @@ impl Api {
         Ok(value["data"].take())
     }
 
-    /// How far a node says its clock is off, seconds.
+    /// The clock offset that a node reports, in seconds.
     pub async fn clock_offset(&self, url: &str) -> Result<f64> {
         let request = self.client.get(format!("{url}/metrics")).timeout(Duration::from_secs(5));
         let page = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.text().await?;
@@ -176,7 +174,7 @@ impl Api {
         Ok(offset.context("no clock offset in the metrics")?.parse()?)
     }
 
-    /// Asks for something only operators ask for, below `/api/v1/admin`.
+    /// Posts to an endpoint under `/api/v1/admin`.
     pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], patience: Duration) -> Result<()> {
         let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(patience).form(form);
         let answer = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", chain(&e)))?;
@@ -187,9 +185,9 @@ impl Api {
     }
 }
 
-/// The samples of a batch in the steps `from` to `to`.
+/// Builds the range selector for steps `from..=to` of a batch.
 fn selector(shape: &Shape, (batch, from, to): (usize, usize, usize)) -> String {
-    // A range leaves out its older end.
+    // A range selector excludes its start.
     let range = shape.time(to) - shape.time(from) + 1;
     format!("{METRIC}{{batch=\"{batch}\"}}[{range}ms]")
 }
@@ -199,7 +197,7 @@ async fn text(answer: reqwest::Response) -> String {
     text.trim().chars().take(300).collect()
 }
 
-/// An error and all its causes; the first alone says too little.
+/// Formats an error's causes, because its top-level message is too generic.
 fn chain(error: &reqwest::Error) -> String {
     let mut causes = Vec::new();
     let mut cause = std::error::Error::source(error);

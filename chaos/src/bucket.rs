@@ -1,10 +1,12 @@
-//! The bucket of all nodes: a real S3 server (`s3s-fs`), and what can be wrong with it.
+//! The shared bucket: a real S3 server (`s3s-fs`) with fault injection.
 //!
-//! *Invariants:* of several conditional creations of one key exactly one wins: `s3s-fs` checks and then writes, so changes
-//! of one key come one after the other. What is answered with an error may have been done: clients must not rely on it.
-//! The server has a thread of its own, so that nothing else is slowed down by it.
+//! *Invariants:*
+//! - Exactly one of several conditional creates of a key succeeds. `s3s-fs` checks and then writes, so changes to a key
+//!   are serialised here.
+//! - A request that returns an error may still have taken effect.
+//! - The server runs on its own thread, so it does not slow down the rest of the run.
 //!
-//! *Not here:* when something is wrong (`faults`).
+//! *Not here:* when faults are injected (`faults`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -22,25 +24,23 @@ use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The bucket's name.
 const NAME: &str = "metrics";
-/// Both halves of the only credentials.
+/// Serves as both access key and secret key.
 const KEY: &str = "chaos";
-/// How long a slow answer takes.
+/// Latency added to each response of a slow bucket.
 const SLOW: Duration = Duration::from_millis(2_500);
 
-/// What is wrong with the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trouble {
     /// Connections are closed as soon as they are opened or used.
     Away,
-    /// Every answer takes [`SLOW`] longer.
+    /// Every response is delayed by [`SLOW_DELAY`].
     Slow,
-    /// In turn: refused with 503; done and answered with 500; done, and the connection closed without an answer; well.
+    /// Requests cycle through: reject with 503; execute but return 500; execute but close the connection; succeed.
     Failing,
 }
 
-/// The bucket; clones are the same one.
+/// A handle to the bucket; clones share it.
 #[derive(Debug, Clone)]
 pub struct Bucket {
     address: SocketAddr,
@@ -50,11 +50,11 @@ pub struct Bucket {
 #[derive(Debug, Default)]
 struct State {
     trouble: Mutex<Option<Trouble>>,
-    /// Requests and connections that had to do with it.
+    /// Number of requests and connections affected by the current fault.
     hit: AtomicU64,
 }
 
-/// Why a connection is closed without an answer.
+/// The error that closes a connection without a response.
 #[derive(Debug)]
 struct Lost;
 
@@ -68,7 +68,7 @@ impl std::error::Error for Lost {}
 
 type Locks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 
-/// What answers on one connection.
+/// The request handler, cloned for each connection.
 #[derive(Clone)]
 struct Server {
     objects: S3Service,
@@ -77,7 +77,7 @@ struct Server {
 }
 
 impl Bucket {
-    /// Starts the server on a host, its objects below `dir`; it ends with this process.
+    /// Starts the server on `host`, storing objects under `dir`. It runs until this process exits.
     pub fn start(host: &str, dir: &Path) -> Result<Self> {
         std::fs::create_dir_all(dir.join(NAME))?;
         let objects = s3s_fs::FileSystem::new(dir).map_err(|e| anyhow::anyhow!("opening the bucket: {e:?}"))?;
@@ -93,12 +93,12 @@ impl Bucket {
         Ok(bucket)
     }
 
-    /// What nodes are told.
+    /// The nodes' `--bucket` value.
     pub fn url(&self) -> String {
         format!("s3://{NAME}/chaos")
     }
 
-    /// What nodes need in their environment.
+    /// The environment variables that nodes need to access the bucket.
     pub fn environment(&self) -> [(&'static str, String); 5] {
         [
             ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
@@ -109,7 +109,7 @@ impl Bucket {
         ]
     }
 
-    /// Makes trouble, or ends it; returns how many requests the trouble before hit.
+    /// Sets or clears the fault, and returns how many requests the previous fault affected.
     pub fn set(&self, trouble: Option<Trouble>) -> u64 {
         *self.state.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
         self.state.hit.swap(0, Ordering::Relaxed)
@@ -117,7 +117,7 @@ impl Bucket {
 }
 
 impl State {
-    /// What is wrong now, and the how many-th request it hits.
+    /// Counts a request against the current fault; returns the fault and the request's sequence number.
     fn hit(&self) -> Option<(Trouble, u64)> {
         let trouble = *self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
         trouble.map(|trouble| (trouble, self.hit.fetch_add(1, Ordering::Relaxed)))
@@ -132,7 +132,7 @@ impl Server {
     async fn listen(self, listener: std::net::TcpListener) -> Result<()> {
         let listener = TcpListener::from_std(listener)?;
         loop {
-            // What fails is one connection, which its client tries again.
+            // A failed accept affects one connection, which its client retries.
             let Ok((stream, _)) = listener.accept().await else { continue };
             if self.state.is_away() {
                 self.state.hit();
@@ -147,7 +147,7 @@ impl Server {
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .serve_connection(TokioIo::new(stream), answer);
-        // An error is a connection that was closed, often by us.
+        // An error only means that the connection closed, often on purpose.
         let _ = connection.await;
     }
 
@@ -174,14 +174,14 @@ impl Server {
         }
     }
 
-    /// Does what is asked.
+    /// Executes the S3 request.
     async fn act(&self, request: Request<Incoming>) -> Response<Body> {
         let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
         let lock = writes.then(|| {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(keys.entry(request.uri().path().to_owned()).or_default())
         });
-        // Held until the answer is made: check and write become one step.
+        // Hold the lock until the response is ready, so that check and write are atomic.
         let _held = match &lock {
             Some(lock) => Some(lock.lock().await),
             None => None,
@@ -210,7 +210,7 @@ mod tests {
         let client = reqwest::Client::new();
         let ask = || async { client.get(format!("http://{}/{NAME}/none", bucket.address)).send().await };
         let status = |answer: reqwest::Result<reqwest::Response>| answer.unwrap().status().as_u16();
-        // Without a signature.
+        // The request is unsigned.
         assert_eq!(status(ask().await), 403);
         assert_eq!(bucket.set(Some(Trouble::Away)), 0);
         assert!(ask().await.is_err());

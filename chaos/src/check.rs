@@ -1,9 +1,9 @@
-//! Judges what was read against what was sent. Pure.
+//! Checks read results against the write history, without I/O.
 //!
-//! *Invariants:* every judgement names the series and the timestamp. What was acknowledged before a read began must be in
-//! it; what was never sent until it ended must not.
+//! *Invariants:* every violation names the series and timestamp. A read must contain all samples acknowledged before it
+//! began, and none that were still unsent when it ended.
 //!
-//! *Not here:* asking (`api`), when to ask (`load`, `run`).
+//! *Not here:* requests (`api`), their timing (`load`, `run`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,34 +13,32 @@ use serde_json::Value;
 
 use crate::history::{Outcome, Shape};
 
-/// One series of an answer.
+/// One series of a query result.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Row {
-    /// Its batch, as labelled.
+    /// Value of the `batch` label.
     pub batch: usize,
-    /// Its number in the batch.
+    /// Index of the series in its batch.
     pub series: usize,
-    /// Timestamps and values, as answered.
+    /// Timestamps and values, in response order.
     pub points: Vec<(i64, f64)>,
 }
 
-/// What is wrong with a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wrong {
-    /// Acknowledged before the read, and not there.
+    /// Acknowledged before the read, but missing.
     Lost,
-    /// There, and never sent.
+    /// Returned, but never sent.
     Phantom,
-    /// There with another value.
+    /// Returned with the wrong value.
     Value,
-    /// There twice, or before one that is older.
+    /// Returned twice or out of order.
     Twice,
 }
 
-/// A broken promise.
+/// A violated guarantee about one sample.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Violation {
-    /// What is wrong.
     pub wrong: Wrong,
     /// Batch and number of the series.
     pub series: (usize, usize),
@@ -51,21 +49,19 @@ pub struct Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let word = match self.wrong {
-            Wrong::Lost => "acknowledged and not there",
-            Wrong::Phantom => "there and never sent",
-            Wrong::Value => "there with another value",
-            Wrong::Twice => "there twice or out of order",
+            Wrong::Lost => "acknowledged but missing",
+            Wrong::Phantom => "returned but never sent",
+            Wrong::Value => "returned with the wrong value",
+            Wrong::Twice => "returned twice or out of order",
         };
         write!(f, "batch {} series {} at {}: {word}", self.series.0, self.series.1, self.t)
     }
 }
 
-/// What a read asked for, and what was known before it began and after it ended.
+/// The range of a read, and the write outcomes known before and after it.
 #[derive(Debug)]
 pub struct Asked<'a> {
-    /// What is written.
     pub shape: Shape,
-    /// Which batch.
     pub batch: usize,
     /// First step; the last follows from the number of outcomes.
     pub from: usize,
@@ -75,7 +71,7 @@ pub struct Asked<'a> {
     pub after: &'a [Outcome],
 }
 
-/// Everything that is wrong with an answer.
+/// Returns all violations in a query result.
 pub fn read(asked: &Asked<'_>, rows: &[Row]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut by_series: BTreeMap<usize, &Row> = BTreeMap::new();
@@ -120,9 +116,9 @@ fn one_series(asked: &Asked<'_>, series: usize, points: &[(i64, f64)], found: &m
     }
 }
 
-/// The rows of an answer to a range selector.
+/// Parses the response to a range selector.
 pub fn rows(answer: &[u8]) -> Result<Vec<Row>> {
-    let answer: Value = serde_json::from_slice(answer).context("reading an answer")?;
+    let answer: Value = serde_json::from_slice(answer).context("parsing a query response")?;
     if answer["data"]["resultType"] != "matrix" {
         bail!("not a matrix: {}", answer["data"]["resultType"]);
     }
@@ -137,7 +133,7 @@ pub fn rows(answer: &[u8]) -> Result<Vec<Row>> {
         Some(Row { batch: number(&labels["batch"])?, series: number(&labels["series"])?, points })
     };
     let rows = answer["data"]["result"].as_array().context("no result")?;
-    rows.iter().map(|r| row(r).with_context(|| format!("not a series of ours: {r}"))).collect()
+    rows.iter().map(|r| row(r).with_context(|| format!("unexpected series: {r}"))).collect()
 }
 
 #[cfg(test)]
@@ -147,7 +143,7 @@ mod tests {
 
     const SHAPE: Shape = Shape { seed: 7, base: 1_000, step_ms: 100, batches: 2, series: 2 };
 
-    /// An answer with the samples of these steps in both series of batch 1.
+    /// A result with the samples of these steps in both series of batch 1.
     fn answer(steps: &[usize]) -> Vec<Row> {
         let points = |series| steps.iter().map(move |s| (SHAPE.time(*s), SHAPE.value(1, series, SHAPE.time(*s))));
         (0..2).map(|series| Row { batch: 1, series, points: points(series).collect() }).collect()

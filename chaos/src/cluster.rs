@@ -1,8 +1,8 @@
-//! The nodes of a run, and what they say of themselves.
+//! The nodes of a run, and their reported status.
 //!
-//! *Invariants:* `targets` are the nodes of the cluster, whether they answer or not; clients send to them.
+//! *Invariants:* `targets` lists all cluster nodes, reachable or not; clients send to them.
 //!
-//! *Not here:* one process (`node`), what is done to them (`faults`).
+//! *Not here:* a single process (`node`), fault injection (`faults`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,28 +17,26 @@ use crate::api::Api;
 use crate::broken;
 use crate::node::{Node, Setup, signal};
 
-/// How long a node may take to be ready, and a cluster to come to rest.
+/// How long a node may take to become ready, or a cluster to stabilise.
 pub const SETTLE: Duration = Duration::from_secs(120);
-/// How long a node may take to end in order.
+/// How long a graceful shutdown may take.
 const STOP: Duration = Duration::from_secs(40);
 
-/// Where clients send to.
+/// The node URLs that clients send to.
 pub type Targets = Arc<Mutex<Vec<String>>>;
 
 /// The nodes of a run.
 pub struct Cluster {
-    /// What all are started with.
     pub setup: Setup,
-    /// By address.
+    /// The nodes by address slot.
     pub nodes: BTreeMap<usize, Node>,
-    /// Where clients send to.
     pub targets: Targets,
     api: Api,
     generation: usize,
 }
 
 impl Cluster {
-    /// Without nodes.
+    /// Creates a cluster without nodes.
     pub fn new(setup: Setup, api: Api) -> Self {
         Self { setup, nodes: BTreeMap::new(), targets: Targets::default(), api, generation: 0 }
     }
@@ -52,7 +50,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A node at an address, new to the cluster.
+    /// Creates a node with a new identity in an address slot.
     pub fn make(&mut self, slot: usize) -> Node {
         let join = self.nodes.values().filter(|node| node.slot != slot).map(|node| node.grpc.clone()).collect();
         let generation = if self.setup.dir.join(format!("n{slot}.log")).exists() {
@@ -64,19 +62,19 @@ impl Cluster {
         Node::new(&self.setup, slot, generation, join)
     }
 
-    /// An address that no node has.
+    /// The lowest unused address slot.
     pub fn free_slot(&self) -> usize {
         (0..=self.nodes.len()).find(|slot| !self.nodes.contains_key(slot)).unwrap_or(self.nodes.len())
     }
 
-    /// The programs of the newer and of the older release.
+    /// The binaries of the newer and the older release.
     pub fn releases(&self) -> Result<(PathBuf, PathBuf)> {
-        let older = self.setup.older.clone().context("there is no program of an older release")?;
+        let older = self.setup.older.clone().context("no binary of an older release is set")?;
         Ok((self.setup.binary.clone(), older))
     }
 
-    /// The protocol level of each node, once all nodes say the same and those that run the same program have the same: it is
-    /// announced after a node's start.
+    /// Returns each node's protocol level. Levels are announced after startup, so this waits until all nodes agree and
+    /// nodes with the same binary have the same level.
     pub async fn protocol_levels(&self) -> Result<BTreeMap<String, u64>> {
         let patience = Instant::now() + SETTLE;
         loop {
@@ -91,13 +89,13 @@ impl Cluster {
                 return Ok(levels.clone());
             }
             if Instant::now() > patience {
-                return Err(broken!("nodes do not show the protocol levels of their programs: {said:?}"));
+                return Err(broken!("nodes do not report the protocol levels of their binaries: {said:?}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Whether nodes that run the same program have the same level.
+    /// Whether nodes that run the same binary have the same level.
     fn agree(&self, levels: &BTreeMap<String, u64>) -> bool {
         let mut of = BTreeMap::new();
         self.nodes.values().all(|node| {
@@ -106,13 +104,13 @@ impl Cluster {
         })
     }
 
-    /// Tells clients of the nodes there are.
+    /// Publishes the current node URLs to the clients.
     pub fn publish(&self) {
         let urls = self.nodes.values().map(|node| node.url.clone()).collect();
         *self.targets.lock().unwrap_or_else(PoisonError::into_inner) = urls;
     }
 
-    /// Starts nodes that do not run, all at once, and waits until they are ready.
+    /// Starts stopped nodes together and waits until they are ready.
     pub async fn start(&mut self, slots: &[usize]) -> Result<()> {
         for slot in slots {
             let setup = self.setup.clone();
@@ -124,14 +122,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a node takes requests.
+    /// Waits until a node is ready.
     pub async fn ready(&mut self, slot: usize) -> Result<()> {
         let patience = Instant::now() + SETTLE;
         let api = self.api.clone();
         let node = self.node(slot)?;
         while !api.ready(&node.url).await {
             if let Some(status) = node.ended() {
-                return Err(broken!("{} ended at its start: {status}", node.name));
+                return Err(broken!("{} exited during startup: {status}", node.name));
             }
             if Instant::now() > patience {
                 return Err(broken!("{} is not ready after {SETTLE:?}", node.name));
@@ -141,7 +139,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends nodes at once and takes their processes away.
+    /// Kills nodes simultaneously and reaps their processes.
     pub async fn kill(&mut self, slots: &[usize]) -> Result<()> {
         for slot in slots {
             self.node(*slot)?.still_runs()?;
@@ -153,41 +151,40 @@ impl Cluster {
         Ok(())
     }
 
-    /// Ends a node in order.
+    /// Stops a node gracefully.
     pub async fn stop(&mut self, slot: usize) -> Result<()> {
         self.signal(&[slot], "TERM").await?;
         let node = self.node(slot)?;
         let status = node.wait(STOP).await?;
         if status != "exit status: 0" {
-            return Err(broken!("{} ended with {status} after SIGTERM", node.name));
+            return Err(broken!("{} exited with {status} after SIGTERM", node.name));
         }
         Ok(())
     }
 
-    /// Sends a signal to nodes, all in one moment.
+    /// Sends a signal to several nodes simultaneously.
     pub async fn signal(&mut self, slots: &[usize], name: &str) -> Result<()> {
         let mut nodes: Vec<&mut Node> =
             self.nodes.iter_mut().filter(|(slot, _)| slots.contains(slot)).map(|(_, node)| node).collect();
         signal(&mut nodes, name).await
     }
 
-    /// A node.
     pub fn node(&mut self, slot: usize) -> Result<&mut Node> {
         self.nodes.get_mut(&slot).with_context(|| format!("there is no node at address {slot}"))
     }
 
-    /// How far a node says its clock is off, seconds.
+    /// The clock offset that a node reports, in seconds.
     pub async fn clock_offset(&self, slot: usize) -> Result<f64> {
         let node = self.nodes.get(&slot).with_context(|| format!("there is no node at address {slot}"))?;
         self.api.clock_offset(&node.url).await
     }
 
-    /// Addresses in use.
+    /// The address slots in use.
     pub fn slots(&self) -> Vec<usize> {
         self.nodes.keys().copied().collect()
     }
 
-    /// How many groups each node leads, by address, as the nodes that answer say.
+    /// The number of groups each node leads, by address slot, as reported by the reachable nodes.
     pub async fn leads(&self) -> BTreeMap<usize, usize> {
         let mut leaders: BTreeMap<String, u64> = BTreeMap::new();
         let mut ids: BTreeMap<u64, usize> = BTreeMap::new();
@@ -212,7 +209,7 @@ impl Cluster {
         leads
     }
 
-    /// Waits until every group has the members it should have, as every node says that has a replica of it.
+    /// Waits until every shard's membership matches its placement, according to every node that hosts a replica of it.
     pub async fn at_rest(&mut self) -> Result<()> {
         let patience = Instant::now() + SETTLE;
         loop {
@@ -231,17 +228,17 @@ impl Cluster {
             }
             let Some(restless) = restless else { return Ok(()) };
             if Instant::now() > patience {
-                return Err(broken!("the cluster does not come to rest within {SETTLE:?}: {restless}"));
+                return Err(broken!("the cluster did not stabilise within {SETTLE:?}: {restless}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Asks any node that answers for a change of the cluster.
+    /// Requests a cluster change, trying the running nodes until one accepts it.
     pub async fn change(&self, path: &str, form: &[(&str, &str)]) -> Result<()> {
         let patience = Instant::now() + SETTLE;
         loop {
-            let mut error = anyhow::anyhow!("no node runs");
+            let mut error = anyhow::anyhow!("no node is running");
             for node in self.nodes.values().filter(|node| node.runs() && !node.paused) {
                 match self.api.admin(&node.url, &format!("cluster/{path}"), form, Duration::from_secs(20)).await {
                     Ok(()) => return Ok(()),
@@ -255,7 +252,7 @@ impl Cluster {
         }
     }
 
-    /// Has every node write what it holds to the bucket.
+    /// Flushes every node to the bucket.
     pub async fn flush(&self) -> Result<()> {
         for node in self.nodes.values() {
             let flushed = self.api.admin(&node.url, "flush", &[], SETTLE).await;
@@ -264,7 +261,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until no group has a replica on a node any more.
+    /// Waits until a node holds no shard replicas.
     pub async fn drained(&self, name: &str) -> Result<()> {
         let patience = Instant::now() + SETTLE;
         loop {
@@ -273,7 +270,7 @@ impl Cluster {
                 let Ok(status) = self.api.status(&node.url).await else { continue };
                 let id = list(&status, "nodes").find(|n| n["name"] == name).map(|n| n["id"].clone());
                 let on = |of: &Value| of.as_array().into_iter().flatten().any(|r| Some(&r["node"]) == id.as_ref());
-                // Every node watches meta, this one until it is removed.
+                // Skip meta: every node keeps its meta replica until it is removed.
                 let shards = list(&status, "groups").filter(|group| group["shard"].is_u64());
                 let held = shards.filter(|group| on(&group["replicas"]) || on(&group["members"]));
                 holds.extend(held.map(|group| group["group"].to_string()));
@@ -293,8 +290,8 @@ fn list<'a>(status: &'a Value, name: &str) -> impl Iterator<Item = &'a Value> {
     status[name].as_array().into_iter().flatten()
 }
 
-/// The protocol level of each node by its name: 0 where it announces none. Earlier releases show the version as it was
-/// announced, and no level.
+/// The protocol levels by node name; 0 if a node announces none. Earlier releases report the level only as part of the
+/// version string.
 fn levels(status: &Value) -> BTreeMap<String, u64> {
     let level = |node: &Value| {
         let version = node["version"].as_str().unwrap_or_default();
@@ -304,11 +301,11 @@ fn levels(status: &Value) -> BTreeMap<String, u64> {
     list(status, "nodes").map(|node| (node["name"].as_str().unwrap_or_default().to_owned(), level(node))).collect()
 }
 
-/// A group that is not as it should be among so many nodes.
+/// Describes why a cluster of `nodes` nodes is not stable yet, or returns `None` if it is.
 fn unsettled(status: &Value, nodes: usize) -> Option<String> {
     let known = list(status, "nodes").count();
     if known != nodes {
-        return Some(format!("{known} nodes are listed, {nodes} there are"));
+        return Some(format!("{known} nodes are listed, expected {nodes}"));
     }
     let active = list(status, "nodes").filter(|node| node["status"] == "active").count() as u64;
     let wanted = status["replication"].as_u64().unwrap_or(3).min(active);

@@ -1,7 +1,7 @@
-//! Makes the packets of one node late, and some of them overtake others.
+//! Delays and reorders the packets of one node.
 //!
-//! *Invariants:* no packet is lost. The node's end of the bridge moves to a bridge of its own for that time; two TAP devices,
-//! one on each bridge, lead through this process, which holds every frame back for a time of its own.
+//! *Invariants:* no packet is lost. During the fault, the node's port moves to a separate bridge. This process forwards
+//! frames between a TAP device on each bridge, delaying each frame independently.
 //!
 //! *Not here:* the bridge and its namespaces (`hosts`).
 
@@ -17,13 +17,12 @@ use tun_rs::{AsyncDevice, DeviceBuilder, Layer};
 
 use crate::hosts::{port, run};
 
-/// How long a frame is held back, milliseconds, each way.
+/// Delay of a frame in each direction, in milliseconds.
 const HELD_MS: std::ops::Range<u64> = 40..120;
-/// The bridge of the node whose packets are late.
+/// The separate bridge for the delayed node.
 const APART: &str = "br1";
-/// The devices between the bridges.
 const ENDS: [&str; 2] = ["d0", "d1"];
-/// Bytes of the largest frame.
+/// Maximum size of a frame.
 const FRAME: usize = 65_536;
 
 /// A delay that lasts until [`Delay::end`].
@@ -34,7 +33,7 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// Begins to hold back what a node sends and gets.
+    /// Starts delaying a node's traffic in both directions.
     pub async fn begin(slot: usize) -> Result<Self> {
         let [here, there] = [device(ENDS[0])?, device(ENDS[1])?].map(Arc::new);
         ip(&format!("link add {APART} type bridge")).await?;
@@ -50,15 +49,15 @@ impl Delay {
         Ok(Self { slot, frames, ways })
     }
 
-    /// Lets everything through at once again; how many frames were late.
+    /// Ends the delay and returns the number of delayed frames.
     pub async fn end(self) -> Result<u64> {
-        // What is on its way still arrives.
+        // Let in-flight frames arrive.
         tokio::time::sleep(Duration::from_millis(HELD_MS.end)).await;
         ip(&format!("link set {} master br0", port(self.slot))).await?;
         ip(&format!("link delete {APART}")).await?;
         for way in self.ways {
             way.abort();
-            // It was told to end; the devices go with it.
+            // Wait for the aborted task to drop the devices.
             let _ = way.await;
         }
         Ok(self.frames.load(Ordering::Relaxed))
@@ -67,7 +66,7 @@ impl Delay {
 
 async fn hold_back(from: Arc<AsyncDevice>, to: Arc<AsyncDevice>, frames: Arc<AtomicU64>) {
     let mut frame = vec![0; FRAME];
-    // An error is a device that is taken away.
+    // An error means that the device was removed.
     while let Ok(length) = from.recv(&mut frame).await {
         frames.fetch_add(1, Ordering::Relaxed);
         let (frame, to) = (frame[..length].to_vec(), Arc::clone(&to));
@@ -81,7 +80,7 @@ async fn hold_back(from: Arc<AsyncDevice>, to: Arc<AsyncDevice>, frames: Arc<Ato
 
 fn device(name: &str) -> Result<AsyncDevice> {
     let built = DeviceBuilder::new().name(name).layer(Layer::L2).build_async();
-    built.with_context(|| format!("making the TAP device {name}"))
+    built.with_context(|| format!("creating the TAP device {name}"))
 }
 
 async fn ip(words: &str) -> Result<()> {

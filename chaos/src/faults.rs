@@ -1,9 +1,19 @@
-//! Does what a schedule says to a cluster, and undoes it.
+//! Injects the scheduled faults into a cluster and heals them.
 //!
-//! *Invariants:* when a fault returns, it is undone and every node is ready. A fault says what shows that it happened; one
-//! that shows nothing does not count. No more than a minority ever loses its disk, and only of a cluster at rest.
+//! *Invariants:*
+//! - When a fault's function returns, the fault is healed and every node is ready.
+//! - A fault only counts if it returns evidence that it took effect.
+//! - Only a minority of nodes ever loses its disk, and only while the cluster is stable.
 //!
-//! *Not here:* when (`schedule`), what clients see of it (`load`).
+//! *Terms:*
+//! - *victim*: the node that a fault targets.
+//! - *hold*: how long a fault lasts.
+//!
+//! *Flow:*
+//! 1. Pick a victim, preferring nodes that lead a group.
+//! 2. Inject the fault, hold it, collect evidence and heal it.
+//!
+//! *Not here:* timing (`schedule`), the effect on clients (`load`).
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,28 +35,26 @@ use crate::schedule::{Kind, Step};
 const LOSS_PER_CENT: u32 = 30;
 /// How long a node may take to notice that its clock is off.
 const CLOCKS_COMPARED: Duration = Duration::from_secs(5);
-/// Room on the disk of the node whose disk gets full, MiB.
+/// Disk capacity of the node used for the disk-full fault.
 pub const DISK_MIB: u64 = 2048;
-/// How long a node whose fsync fails may take to notice and end.
+/// How long a node may take to exit once its fsync fails.
 const SYNC_ENDS: Duration = Duration::from_secs(15);
 
-/// Says that shards may have fewer copies afterwards: here they have to be able to.
+/// Allows shards to end up with fewer copies, which removing nodes from these small clusters requires.
 const FEWER_COPIES: (&str, &str) = ("fewer_copies", "true");
 
-/// What was done.
 #[derive(Debug, Clone)]
 pub struct Done {
-    /// What.
     pub kind: Kind,
-    /// To whom, in words.
+    /// The affected nodes, formatted for the report.
     pub whom: String,
-    /// Groups that those who were hit led.
+    /// Number of groups that the affected nodes led.
     pub led: usize,
-    /// What shows that it happened; nothing: it did not.
+    /// Evidence that the fault took effect; `None` if it did not.
     pub evidence: Option<String>,
 }
 
-/// Does one fault and undoes it.
+/// Injects one fault and heals it.
 pub async fn perform(cluster: &mut Cluster, step: Step, rng: &mut StdRng) -> Result<Done> {
     let leads = cluster.leads().await;
     let slots = cluster.slots();
@@ -73,7 +81,7 @@ pub async fn perform(cluster: &mut Cluster, step: Step, rng: &mut StdRng) -> Res
             let delay = Delay::begin(victim).await?;
             tokio::time::sleep(hold).await;
             let frames = delay.end().await?;
-            (vec![victim], (frames > 0).then(|| format!("{frames} frames came late")))
+            (vec![victim], (frames > 0).then(|| format!("{frames} frames delayed")))
         }
         Kind::DiskFull => disk_full(cluster, hold).await?,
         Kind::SyncFails => sync_fails(cluster, victim).await?,
@@ -94,7 +102,7 @@ pub async fn perform(cluster: &mut Cluster, step: Step, rng: &mut StdRng) -> Res
     Ok(Done { kind: step.kind, whom: format!("{hit:?}"), led, evidence })
 }
 
-/// Those who were hit, and what shows it.
+/// The affected address slots, and the evidence.
 type Hit = (Vec<usize>, Option<String>);
 
 async fn kill(cluster: &mut Cluster, hit: Vec<usize>, hold: Duration) -> Result<Hit> {
@@ -136,13 +144,13 @@ async fn cut(cluster: &mut Cluster, step: Step, victim: usize, rng: &mut StdRng)
     Ok((vec![victim], evidence))
 }
 
-/// Heals the network.
+/// Heals the network and returns evidence of dropped packets.
 async fn dropped(cluster: &Cluster) -> Result<Option<String>> {
     let packets = cluster.setup.hosts.heal().await?;
     Ok((packets > 0).then(|| format!("{packets} packets dropped")))
 }
 
-/// Makes the directory of a node a disk of its own.
+/// Mounts a tmpfs on a node's directory.
 pub async fn mount(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let size = format!("size={DISK_MIB}m");
@@ -165,13 +173,13 @@ async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<Hit> {
         df
     };
     let number = |text: String| text.lines().nth(1).and_then(|line| line.trim().parse::<u64>().ok());
-    let used = number(run(&mut df("used"), None).await?).context("df says nothing")?;
+    let used = number(run(&mut df("used"), None).await?).context("cannot parse the output of df")?;
     let resize = |kib: u64| {
         let mut mount = Command::new("mount");
         mount.args(["-o", &format!("remount,size={kib}k")]).arg(&dir);
         mount
     };
-    // Nothing more fits but the rest of a page.
+    // Leave only one free page.
     run(&mut resize(used + 4), None).await?;
     tokio::time::sleep(hold).await;
     let left = number(run(&mut df("avail"), None).await?);
@@ -179,7 +187,7 @@ async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<Hit> {
     let ended = cluster.node(victim)?.ended();
     let mut evidence = (left == Some(0)).then(|| "no byte left".to_owned());
     if let Some(status) = ended {
-        evidence = Some(format!("ended with {status}"));
+        evidence = Some(format!("exited with {status}"));
         cluster.node(victim)?.wait(SYNC_ENDS).await?;
         cluster.start(&[victim]).await?;
     }
@@ -187,11 +195,11 @@ async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<Hit> {
     Ok((vec![victim], evidence))
 }
 
-/// Fails every fsync of a node from now on: it must end, because nobody knows what is on its disk.
+/// Makes every fsync of a node fail. The node must exit, because the state of its disk is then unknown.
 async fn sync_fails(cluster: &mut Cluster, victim: usize) -> Result<Hit> {
     let node = cluster.node(victim)?;
     node.still_runs()?;
-    let pid = node.pid().context("it does not run")?.to_string();
+    let pid = node.pid().context("the node is not running")?.to_string();
     let mut strace = Command::new("strace")
         .args(["-f", "-qq", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-p", &pid])
         .args(["-e", "inject=fsync,fdatasync:error=EIO"])
@@ -202,23 +210,23 @@ async fn sync_fails(cluster: &mut Cluster, victim: usize) -> Result<Hit> {
         .spawn()
         .context("starting strace")?;
     let ended = node.wait(SYNC_ENDS).await;
-    strace.start_kill().context("ending strace")?;
+    strace.start_kill().context("stopping strace")?;
     strace.wait().await?;
     let name = node.name.clone();
     let Ok(status) = ended else {
-        return Err(broken!("{name} goes on {SYNC_ENDS:?} after its fsync began to fail"));
+        return Err(broken!("{name} is still running {SYNC_ENDS:?} after its fsync began to fail"));
     };
     cluster.start(&[victim]).await?;
-    Ok((vec![victim], Some(format!("ended with {status}"))))
+    Ok((vec![victim], Some(format!("exited with {status}"))))
 }
 
-/// Makes trouble in the bucket while every node wants to write to it.
+/// Injects a bucket fault while the nodes flush.
 async fn bucket(cluster: &Cluster, trouble: Trouble, hold: Duration) -> Result<Hit> {
     cluster.setup.bucket.set(Some(trouble));
-    // Whether they come through is seen later: what they hold is written again at the end.
+    // The flush may fail: the data is flushed again and checked at the end of the run.
     let _ = tokio::time::timeout(hold, cluster.flush()).await;
     let hit = cluster.setup.bucket.set(None);
-    Ok((Vec::new(), (hit > 0).then(|| format!("{hit} requests had to do with it"))))
+    Ok((Vec::new(), (hit > 0).then(|| format!("{hit} requests affected"))))
 }
 
 async fn rolling(cluster: &mut Cluster) -> Result<Hit> {
@@ -227,7 +235,7 @@ async fn rolling(cluster: &mut Cluster) -> Result<Hit> {
         cluster.stop(*slot).await?;
         cluster.start(&[*slot]).await?;
     }
-    Ok((slots, Some("all ended in order".to_owned())))
+    Ok((slots, Some("all stopped gracefully".to_owned())))
 }
 
 async fn replace(cluster: &mut Cluster, victim: usize, hold: Duration, first_remove: bool) -> Result<Hit> {
@@ -264,23 +272,23 @@ async fn grow(cluster: &mut Cluster) -> Result<Hit> {
     Ok((vec![slot], Some(format!("{} nodes", cluster.slots().len()))))
 }
 
-/// Starts a node that ran one release again with the other one.
+/// Restarts one node with the other release.
 async fn exchange(cluster: &mut Cluster, kind: Kind) -> Result<Hit> {
     let (newer, older) = cluster.releases()?;
     let (from, to) = if kind == Kind::Upgrade { (older, newer) } else { (newer, older) };
     let found = cluster.nodes.values().find(|node| node.binary == from).map(|node| node.slot);
     let slot = found.with_context(|| format!("no node runs {}", from.display()))?;
-    // As operators are told to do it: one node after the other, each from a cluster at rest.
+    // Follow the documented procedure: one node at a time, starting from a stable cluster.
     cluster.at_rest().await?;
     cluster.stop(slot).await?;
     cluster.node(slot)?.binary = to;
     cluster.start(&[slot]).await?;
     cluster.at_rest().await?;
     let levels = cluster.protocol_levels().await?;
-    Ok((vec![slot], Some(format!("ended in order, protocol levels are {levels:?}"))))
+    Ok((vec![slot], Some(format!("stopped gracefully, protocol levels are {levels:?}"))))
 }
 
-/// Lets a node of one release join nodes of both.
+/// Joins a node of the given release to a cluster that may run both.
 async fn join(cluster: &mut Cluster, kind: Kind) -> Result<Hit> {
     let (newer, older) = cluster.releases()?;
     let slot = cluster.free_slot();
@@ -302,8 +310,8 @@ async fn shrink(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Hit> {
     let name = cluster.node(victim)?.name.clone();
     cluster.change("drain", &[("node", &name), FEWER_COPIES]).await?;
     cluster.drained(&name).await?;
-    // Those who ask its neighbours from now on need it no more.
-    let mut gone = cluster.nodes.remove(&victim).context("it is not there")?;
+    // Direct clients to the other nodes before removing this one.
+    let mut gone = cluster.nodes.remove(&victim).context("the node is not in the cluster")?;
     cluster.publish();
     tokio::time::sleep(Duration::from_secs(6)).await;
     let removed = cluster.change("remove", &[("node", &name)]).await;
@@ -321,7 +329,7 @@ async fn skew(cluster: &mut Cluster, victim: usize, hold: Duration, seconds: i32
     let setup = cluster.setup.clone();
     let file = cluster.node(victim)?.clock(&setup);
     std::fs::write(&file, format!("{seconds:+}s\n"))?;
-    // The library looks at the file once a second, and then the node has to ask the others.
+    // libfaketime rereads the file once a second; then the node must compare clocks with its peers.
     tokio::time::sleep(hold.max(CLOCKS_COMPARED)).await;
     let offset = cluster.clock_offset(victim).await;
     std::fs::write(&file, "+0s\n")?;

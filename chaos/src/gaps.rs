@@ -1,11 +1,11 @@
-//! How long nothing was answered. Pure.
+//! Computes gaps and availability from the times of successful requests.
 //!
 //! *Invariants:* times are milliseconds since the run began, in order.
 //!
-//! *Not here:* what was answered (`check`).
+//! *Not here:* response contents (`check`).
 
-/// The longest time without a success between `from` and `to`, both of which count as ends: what began before is not
-/// blamed on what happens now, and what still lasts is not forgotten.
+/// The longest time without a success between `from` and `to`. Gaps are clipped to that range, so an earlier outage is
+/// not blamed on this period and an ongoing one still counts.
 pub fn longest(successes: &[u64], from: u64, to: u64) -> u64 {
     let begin = successes.partition_point(|t| *t < from);
     let end = successes.partition_point(|t| *t <= to);
@@ -18,7 +18,7 @@ pub fn longest(successes: &[u64], from: u64, to: u64) -> u64 {
     most
 }
 
-/// The share of seconds between `from` and `to` in which there was a success, per cent.
+/// The percentage of seconds between `from` and `to` with at least one success.
 pub fn availability(successes: &[u64], from: u64, to: u64) -> f64 {
     let seconds = (to.saturating_sub(from) / 1000).max(1);
     let alive = (0..seconds).filter(|second| {
@@ -29,7 +29,7 @@ pub fn availability(successes: &[u64], from: u64, to: u64) -> f64 {
     alive.count() as f64 * 100.0 / seconds as f64
 }
 
-/// The value that `per_cent` of the values do not exceed; 0 of none.
+/// The `per_cent` percentile of `values`; 0 if there are none.
 pub fn quantile(values: &mut [u64], per_cent: usize) -> u64 {
     values.sort_unstable();
     let rank = (values.len() * per_cent).div_ceil(100).max(1) - 1;

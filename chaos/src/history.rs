@@ -1,35 +1,34 @@
-//! What was sent and how that ended, for every sample.
+//! The write outcome of every sample.
 //!
-//! *Invariants:* a sample's value follows from the seed, its series and its timestamp, so that a sample that is read back
-//! proves itself. All series of a batch are sent together: one outcome stands for them all. One byte per batch and step.
+//! *Invariants:* a sample's value is derived from the seed, series and timestamp, so it can be verified without being
+//! stored. All series of a batch are sent together and share one outcome, which takes one byte per batch and step.
 //!
-//! *Not here:* sending (`load`), judging what was read (`check`).
+//! *Not here:* sending (`load`), checking reads (`check`).
 
-/// How the sending of one step of a batch ended.
+/// The outcome of writing one step of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Nothing was sent at this time.
     Never,
-    /// It was refused before a byte of it left: must not be there.
+    /// Failed before any byte was sent: the samples must be absent.
     Fail,
-    /// Nobody knows, or it is still on its way: may be there.
+    /// Unknown or still in flight: the samples may be present.
     Info,
-    /// Acknowledged: must be there, from now on.
+    /// Acknowledged: the samples must be present from now on.
     Ok,
 }
 
-/// The shape of what is written.
+/// The parameters of the generated samples.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
-    /// Decides all values.
+    /// Determines all sample values.
     pub seed: u64,
     /// Timestamp of step 0, Unix milliseconds.
     pub base: i64,
     /// Milliseconds from step to step.
     pub step_ms: i64,
-    /// Number of batches.
     pub batches: usize,
-    /// Series of one batch.
+    /// Number of series per batch.
     pub series: usize,
 }
 
@@ -39,13 +38,13 @@ impl Shape {
         self.base + step as i64 * self.step_ms
     }
 
-    /// The step at a timestamp, if it is the timestamp of one.
+    /// The step whose timestamp is exactly `t`, if any.
     pub fn step(&self, t: i64) -> Option<usize> {
         let past = t - self.base;
         (past >= 0 && past % self.step_ms == 0).then_some((past / self.step_ms) as usize)
     }
 
-    /// The value of a series at a time: a whole number that no other pair is likely to have.
+    /// The value of a series at `t`: an integer that is very likely unique to that sample.
     pub fn value(&self, batch: usize, series: usize, t: i64) -> f64 {
         let key = self.seed ^ (t as u64) ^ ((batch as u64) << 52) ^ ((series as u64) << 44);
         // The finalizer of splitmix64: all bits of the key reach all bits that are kept.
@@ -58,18 +57,16 @@ impl Shape {
 /// The outcomes of everything that was sent.
 #[derive(Debug)]
 pub struct History {
-    /// What is written.
     pub shape: Shape,
     outcomes: Vec<Vec<Outcome>>,
 }
 
 impl History {
-    /// Nothing sent yet.
     pub fn new(shape: Shape) -> Self {
         Self { shape, outcomes: vec![Vec::new(); shape.batches] }
     }
 
-    /// Notes that a step leaves now, perhaps not for the first time.
+    /// Records that a step is being sent or retried.
     pub fn sending(&mut self, batch: usize, step: usize) {
         let outcomes = &mut self.outcomes[batch];
         if outcomes.len() <= step {
@@ -80,12 +77,12 @@ impl History {
         }
     }
 
-    /// Notes how a step ended that had not been sent before or had been without a known end.
+    /// Records the outcome of a step whose outcome was unknown.
     pub fn ended(&mut self, batch: usize, step: usize, outcome: Outcome) {
         self.outcomes[batch][step] = outcome;
     }
 
-    /// Outcomes of a batch from a step to another, both included.
+    /// The outcomes of steps `from..=to` of a batch.
     pub fn slice(&self, batch: usize, from: usize, to: usize) -> Vec<Outcome> {
         (from..=to).map(|step| self.outcomes[batch].get(step).copied().unwrap_or(Outcome::Never)).collect()
     }
@@ -102,7 +99,7 @@ impl History {
         outcomes[..end].iter().rposition(|o| *o == Outcome::Ok)
     }
 
-    /// Number of samples that ended so.
+    /// Number of samples with this outcome.
     pub fn samples(&self, outcome: Outcome) -> usize {
         self.outcomes.iter().flatten().filter(|o| **o == outcome).count() * self.shape.series
     }

@@ -1,7 +1,7 @@
-//! Where nodes run: each in a network namespace behind one bridge, or all on loopback.
+//! The nodes' network: one namespace per node behind a bridge, or loopback.
 //!
-//! *Invariants:* the bridge lives in a namespace of its own, so the machine's network is untouched. Names contain our
-//! process id; only what was made here is taken away, at the end by whoever made it, also if the part inside failed.
+//! *Invariants:* the bridge has its own namespace, so the host's network is untouched. Names contain this process's id.
+//! The creating process removes only its own namespaces, and does so even if the run inside them failed.
 //!
 //! *Not here:* the processes (`node`), when links are cut (`faults`).
 
@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// The rules of the bridge, all links open.
+/// The bridge's nftables rules with all links open.
 const RULES: &str = "table bridge chaos {
   set cut { typeof iifname . oifname; }
   chain loss { }
@@ -22,17 +22,16 @@ const RULES: &str = "table bridge chaos {
 /// The bridge's own address, in the network of all nodes.
 const SWITCH: &str = "10.77.0.254";
 
-/// Where nodes run.
 #[derive(Debug, Clone)]
 pub enum Hosts {
-    /// Namespaces whose names begin so; `…sw` holds the bridge, `…n1` the first node.
+    /// Namespaces with this name prefix: `…sw` holds the bridge, `…n0` the first node.
     Namespaces(String),
-    /// Addresses of loopback; ports from this number on.
+    /// Loopback addresses, with ports starting at this number.
     Loopback(u16),
 }
 
 impl Hosts {
-    /// Makes the namespaces: one for the bridge, and one for each of `n` nodes.
+    /// Creates one namespace for the bridge and one for each of `n` nodes.
     pub async fn make(n: usize) -> Result<Self> {
         let prefix = format!("mlc{}", std::process::id());
         let this = Self::Namespaces(prefix.clone());
@@ -62,7 +61,7 @@ impl Hosts {
         run(Command::new("ip").args(["netns", "exec", &switch, "nft", "-f", "-"]), Some(RULES)).await.map(drop)
     }
 
-    /// Takes away what [`Self::make`] made; processes still in there are ours, and end.
+    /// Removes the namespaces from [`Self::create`], killing any of this run's processes left in them.
     pub async fn remove(&self, n: usize) {
         let Self::Namespaces(prefix) = self else { return };
         for ns in (0..n).map(|slot| format!("{prefix}n{slot}")).chain([format!("{prefix}sw")]) {
@@ -92,7 +91,7 @@ impl Hosts {
         }
     }
 
-    /// Where the bucket listens.
+    /// The address that the bucket listens on.
     pub fn bucket(&self) -> &'static str {
         match self {
             Self::Namespaces(_) => SWITCH,
@@ -100,7 +99,7 @@ impl Hosts {
         }
     }
 
-    /// What to write before a command that shall run on the host of a node.
+    /// The command prefix that enters a node's namespace.
     pub fn enter(&self, slot: usize) -> Vec<String> {
         match self {
             Self::Namespaces(prefix) => {
@@ -110,13 +109,13 @@ impl Hosts {
         }
     }
 
-    /// Cuts links, each from the first to the second, all in one moment.
+    /// Atomically cuts the directed links `(from, to)`.
     pub async fn cut(&self, links: &[(usize, usize)]) -> Result<()> {
         let links: Vec<String> = links.iter().map(|(a, b)| format!("{} . {}", port(*a), port(*b))).collect();
         nft(&format!("add element bridge chaos cut {{ {} }}\n", links.join(", "))).await
     }
 
-    /// Loses so much of what a node sends to the others.
+    /// Drops this percentage of the packets that a node sends to the others.
     pub async fn lose(&self, slot: usize, per_cent: u32) -> Result<()> {
         nft(&format!(
             "add rule bridge chaos loss iifname {} numgen random mod 100 < {per_cent} counter drop\n",
@@ -125,12 +124,12 @@ impl Hosts {
         .await
     }
 
-    /// Packets that were dropped; counting starts again.
+    /// Restores all links, resets the counters and returns the number of dropped packets.
     pub async fn heal(&self) -> Result<u64> {
         let rules = run(Command::new("nft").args(["list", "table", "bridge", "chaos"]), None).await?;
         let packets = rules.split("counter packets ").skip(1);
         let dropped = packets.filter_map(|text| text.split_whitespace().next()?.parse::<u64>().ok()).sum();
-        // In one transaction: there is no moment without the table.
+        // Use one transaction, so that the table is never absent.
         nft(&format!("delete table bridge chaos\n{RULES}")).await?;
         Ok(dropped)
     }
@@ -149,7 +148,7 @@ async fn nft(script: &str) -> Result<()> {
     run(Command::new("nft").args(["-f", "-"]), Some(script)).await.map(drop)
 }
 
-/// Runs a command to its end; what it says. An error says what it complained about.
+/// Runs a command and returns its standard output. An error includes its standard error.
 pub async fn run(command: &mut Command, input: Option<&str>) -> Result<String> {
     let shown = format!("{:?}", command.as_std());
     let stdin = if input.is_some() { Stdio::piped() } else { Stdio::null() };

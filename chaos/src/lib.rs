@@ -1,6 +1,16 @@
-//! `chaos`: real nodes, real faults, and a checker that knows every acknowledged sample. See README.md.
+//! `chaos`: injects faults into real nodes and verifies every acknowledged sample. See README.md.
 //!
-//! *Invariants:* exit code 0 is valid, 1 invalid, 2 unknown, 3 valid with a bar missed.
+//! *Invariants:* the exit code is 0 for valid, 1 for invalid, 2 for unknown, 3 for valid with a missed target.
+//!
+//! *Terms:*
+//! - *profile*: the cluster size, faults and availability targets of a run.
+//! - *violation*: a broken guarantee, which makes a run invalid.
+//! - *address slot*: the index that determines a node's address and directory.
+//!
+//! *Flow:*
+//! 1. Create network namespaces and re-execute inside them, or fall back to loopback.
+//! 2. Start the bucket and run the profile.
+//! 3. Map the verdict to an exit code and clean up.
 
 mod api;
 mod bucket;
@@ -34,14 +44,14 @@ const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long] [--seed N] [--dir DIR] [--seconds N]
       [--shards N] [--only FAULT,FAULT] [--loopback] [--keep]
 
-METROLITH_BIN names the program, METROLITH_OLD_BIN the one that `upgrade` and `mixed` begin with.
-Network namespaces are used by root where they work, else loopback (--loopback: always).
+METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
+Nodes run in network namespaces if possible (requires root), otherwise on loopback; --loopback forces that.
 Exit code: 0 valid, 1 invalid, 2 unknown, 3 valid, but slower than the profile allows.";
 
-/// Where Debian keeps the library that shifts clocks.
+/// Debian's path of libfaketime.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// A promise about the cluster as a whole that was broken.
+/// A violated guarantee about the cluster as a whole.
 #[derive(Debug)]
 pub struct Broken(pub String);
 
@@ -53,7 +63,7 @@ impl std::fmt::Display for Broken {
 
 impl std::error::Error for Broken {}
 
-/// An error that says that the cluster broke a promise, not that the run could not be done.
+/// Builds an error for a violated guarantee, as opposed to a failure of the test harness.
 #[macro_export]
 macro_rules! broken {
     ($($text:tt)*) => { anyhow::Error::new($crate::Broken(format!($($text)*))) };
@@ -66,11 +76,11 @@ struct Options {
     loopback: bool,
     keep: bool,
     shards: u32,
-    /// Prefix of the namespaces we are inside of.
+    /// The namespace prefix, if this process has been re-executed inside the namespaces.
     inside: Option<String>,
 }
 
-/// Runs a profile as `args` say; the exit code.
+/// Runs the profile selected by `args` and returns the exit code.
 pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
     let options = match options(args) {
         Ok(options) => options,
@@ -79,7 +89,7 @@ pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    // One thread: the kernel ties the nodes' lives to the thread that started them.
+    // Use one thread: the parent-death signal kills a node when the thread that spawned it exits.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = runtime.context("starting the runtime").and_then(|runtime| runtime.block_on(start(options)));
     match outcome {
@@ -103,7 +113,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
             "--profile" => {
                 let name = value()?;
                 found.profile = Profile::named(&name)
-                    .with_context(|| format!("no profile {name:?}, there are {:?}", Profile::NAMES))?;
+                    .with_context(|| format!("no profile {name:?}, expected one of {:?}", Profile::NAMES))?;
             }
             "--seed" => found.seed = value()?.parse().context("--seed")?,
             "--dir" => found.dir = value()?.into(),
@@ -129,7 +139,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     Ok(found)
 }
 
-/// Makes the namespaces and runs itself inside, or runs here on loopback.
+/// Creates the namespaces and re-executes inside them, or runs on loopback.
 async fn start(options: Options) -> Result<ExitCode> {
     if let Some(prefix) = options.inside.clone() {
         return carry_out(options, Hosts::Namespaces(prefix)).await;
@@ -155,16 +165,16 @@ async fn on_loopback(options: Options) -> Result<ExitCode> {
     carry_out(options, Hosts::Loopback(port)).await
 }
 
-/// Runs this program again in the bridge's namespace; what is mounted in there is gone with it.
+/// Re-executes this program in the bridge's namespace. Its mounts disappear when it exits.
 async fn inside(hosts: &Hosts, ended: &mut Ended) -> Result<ExitCode> {
-    let Hosts::Namespaces(prefix) = hosts else { bail!("BUG: there is no namespace to go into") };
+    let Hosts::Namespaces(prefix) = hosts else { bail!("BUG: there is no namespace to enter") };
     let mut child = Command::new("ip")
         .args(["netns", "exec", &format!("{prefix}sw")])
         .arg(std::env::current_exe()?)
         .args(std::env::args().skip(1))
         .args(["--inside", prefix])
         .spawn()
-        .context("going into the namespace")?;
+        .context("entering the namespace")?;
     let status = tokio::select! {
         status = child.wait() => status?,
         () = ended.next() => {
@@ -178,15 +188,13 @@ async fn inside(hosts: &Hosts, ended: &mut Ended) -> Result<ExitCode> {
 }
 
 async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
-    let binary = program("METROLITH_BIN")?.context("METROLITH_BIN does not name the program to run")?;
+    let binary = program("METROLITH_BIN")?.context("set METROLITH_BIN to the binary to test")?;
     let older = match options.profile.kinds.contains(&Kind::Upgrade) {
-        true => {
-            Some(program("METROLITH_OLD_BIN")?.context("METROLITH_OLD_BIN does not name the program to upgrade from")?)
-        }
+        true => Some(program("METROLITH_OLD_BIN")?.context("set METROLITH_OLD_BIN to the binary to upgrade from")?),
         false => None,
     };
     if options.dir.exists() {
-        bail!("{} exists already", options.dir.display());
+        bail!("{} already exists", options.dir.display());
     }
     std::fs::create_dir_all(&options.dir)?;
     let dir = options.dir.canonicalize()?;
@@ -200,7 +208,7 @@ async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
         println!("left out: {} {why}", kind.name());
     }
     if hosts.namespaces() && !left_out.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
-        bail!("with CI=true nothing is left out that root can do: install what is missing");
+        bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
     }
     let kinds = &options.profile.kinds;
     if kinds.contains(&Kind::DiskFull) && hosts.namespaces() {
@@ -218,7 +226,7 @@ async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let mut ended = ended()?;
     let plan = Plan { profile: options.profile, seed: options.seed, setup, left_out };
     let (word, met) = run::run(plan, async move { ended.next().await }).await?;
-    println!("everything is in {}", dir.display());
+    println!("results are in {}", dir.display());
     if word == Word::Valid && !options.keep {
         forget(&dir)?;
     }
@@ -230,13 +238,13 @@ async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
     }))
 }
 
-/// The program that a variable of the environment names, if it is set.
+/// The path of the binary named by an environment variable, if it is set.
 fn program(variable: &str) -> Result<Option<PathBuf>> {
     let Some(path) = std::env::var_os(variable) else { return Ok(None) };
     std::fs::canonicalize(&path).map(Some).with_context(|| format!("{variable}={}", path.display()))
 }
 
-/// Removes the data of a run that showed nothing wrong; logs and reports stay.
+/// Removes the data of a valid run, keeping logs and reports.
 fn forget(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
@@ -251,7 +259,7 @@ fn forget(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Ctrl-C and SIGTERM.
+/// Listens for Ctrl-C and SIGTERM.
 struct Ended(tokio::signal::unix::Signal, tokio::signal::unix::Signal);
 
 fn ended() -> Result<Ended> {
@@ -274,7 +282,7 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named_and_nothing_starts() {
         let cases = [
-            (vec!["--profile", "shrot"], "no profile \"shrot\", there are"),
+            (vec!["--profile", "shrot"], "no profile \"shrot\", expected one of"),
             (vec!["--only", "kill-leader,cat"], "--only: no fault \"cat\""),
             (vec!["--sed", "7"], "unknown flag \"--sed\""),
             (vec!["--seed"], "--seed needs a value"),

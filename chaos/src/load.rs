@@ -1,9 +1,9 @@
-//! Clients: writers that note every outcome, readers that check what was acknowledged while faults go on.
+//! The clients: writers record every outcome, and readers check acknowledged samples during faults.
 //!
-//! *Invariants:* an outcome is noted before the request leaves. Requests start by the clock, not when others end: a node
-//! that hangs does not hide that the others answer. What is on its way is bounded.
+//! *Invariants:* a write is recorded before it is sent. Requests start on a fixed schedule, so a hanging node cannot
+//! hide that others respond. The number of requests in flight is limited.
 //!
-//! *Not here:* what is right (`check`), what the clients saw in all (`report`).
+//! *Not here:* correctness rules (`check`), the summary (`report`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,50 +23,46 @@ use crate::check::{self, Asked};
 use crate::cluster::Targets;
 use crate::history::{History, Outcome};
 
-/// Longest a client waits for one answer.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Times a step is sent, each time to any node.
+/// Maximum attempts per request, each to a random node.
 const TRIES: usize = 4;
-/// Requests of one batch on their way at the same time; a step that finds no place is not sent.
+/// Maximum concurrent requests per batch; a step that gets no permit is skipped.
 const IN_FLIGHT: usize = 32;
-/// Time from one read to the next.
 const READ_EVERY: Duration = Duration::from_millis(70);
-/// Time from one look at the nodes' readiness to the next.
 const READINESS_EVERY: Duration = Duration::from_millis(200);
-/// Steps in most reads, and in some.
+/// Maximum number of steps in a typical read, and in an occasional long one.
 const READ_STEPS: (usize, usize) = (30, 300);
-/// Texts kept of each sort.
+/// Maximum number of violation messages, and of distinct error messages, to keep.
 const KEPT: usize = 20;
 
-/// What clients saw.
+/// Statistics and violations recorded by the clients.
 #[derive(Debug, Default)]
 pub struct Seen {
-    /// Times of acknowledgements, milliseconds since the beginning, in order.
+    /// Times of acknowledgements in milliseconds since the start, in order.
     pub acks: Vec<u64>,
     /// When each node last acknowledged something.
     pub served: BTreeMap<String, u64>,
-    /// Times of answered reads.
+    /// Times of successful reads.
     pub reads: Vec<u64>,
-    /// Requests that were not acknowledged, those that reached nobody not counted.
+    /// Unacknowledged writes, excluding connection failures.
     pub unknown: u64,
-    /// Requests that reached nobody.
+    /// Requests that failed to connect.
     pub unsent: u64,
-    /// Steps that found no place.
+    /// Steps skipped for lack of a permit.
     pub skipped: u64,
     /// Steps that no node acknowledged.
     pub given_up: u64,
-    /// Reads without an answer, those that reached nobody not counted.
+    /// Failed reads, excluding connection failures.
     pub unanswered: u64,
-    /// The answers that were errors, some of their wordings, how often and when first.
+    /// The first distinct errors: message, count and time of first occurrence.
     pub errors: Vec<(String, u64, u64)>,
-    /// Broken promises, the first of them.
+    /// Messages of the first violations.
     pub violations: Vec<String>,
-    /// Number of all broken promises.
+    /// Total number of violations.
     pub broken: u64,
 }
 
 impl Seen {
-    /// Notes a broken promise.
     pub fn violation(&mut self, text: String) {
         self.broken += 1;
         if self.violations.len() < KEPT {
@@ -83,23 +79,21 @@ impl Seen {
     }
 }
 
-/// What clients share.
+/// State shared by all clients.
 pub struct Clients {
-    /// Speaks HTTP.
     pub api: Api,
-    /// Where to send to.
     pub targets: Targets,
     history: Mutex<History>,
     seen: Mutex<Seen>,
     began: Instant,
     ended: AtomicBool,
     seed: u64,
-    /// Nodes that are not ready, if clients are to leave those out.
+    /// The nodes that are not ready; `None` unless clients are load-balanced.
     unready: Option<Mutex<BTreeSet<String>>>,
 }
 
 impl Clients {
-    /// Clients that write this history, from now on; `balanced` ones send only to nodes that say they are ready.
+    /// Creates clients that record into `history`. If `balanced`, they send only to ready nodes.
     pub fn new(api: Api, targets: Targets, history: History, balanced: bool) -> Arc<Self> {
         let (ended, seed) = (AtomicBool::new(false), history.shape.seed);
         let (history, seen) = (Mutex::new(history), Mutex::new(Seen::default()));
@@ -107,27 +101,25 @@ impl Clients {
         Arc::new(Self { api, targets, history, seen, began: Instant::now(), ended, seed, unready })
     }
 
-    /// Milliseconds since the beginning.
+    /// Milliseconds since the clients were created.
     pub fn now(&self) -> u64 {
         self.began.elapsed().as_millis() as u64
     }
 
-    /// What was sent.
     pub fn history(&self) -> MutexGuard<'_, History> {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What was seen.
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// No more requests; those on their way end by themselves.
+    /// Stops new requests; those in flight run to completion.
     pub fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
     }
 
-    /// Writes and reads until told to end and everything has ended.
+    /// Writes and reads until stopped, then waits for requests in flight.
     pub async fn work(self: Arc<Self>) {
         let batches = self.history().shape.batches;
         let mut all = JoinSet::new();
@@ -152,7 +144,7 @@ impl Clients {
         targets.choose(rng).cloned()
     }
 
-    /// Notes whether a node may be sent to, if clients are to look after that.
+    /// Records a node's readiness if clients are load-balanced.
     fn note_ready(&self, target: &str, is_ready: bool) {
         let Some(unready) = &self.unready else { return };
         let mut unready = unready.lock().unwrap_or_else(PoisonError::into_inner);
@@ -162,7 +154,7 @@ impl Clients {
         };
     }
 
-    /// Asks every node again and again whether it is ready, as a load balancer does.
+    /// Polls every node's readiness, as a load balancer does.
     async fn follow_readiness(self: Arc<Self>) {
         while self.unready.is_some() && !self.ended.load(Ordering::SeqCst) {
             for target in self.targets() {
@@ -211,7 +203,7 @@ impl Clients {
             self.history().sending(batch, step);
             match self.api.write(&target, body.clone(), PATIENCE).await {
                 Written::Acked => {
-                    // In this order: who sees the outcome may read, and must find it.
+                    // Record the outcome only after the acknowledgement: a reader that sees it must find the samples.
                     self.history().ended(batch, step, Outcome::Ok);
                     let now = self.now();
                     let mut seen = self.seen();
@@ -237,7 +229,7 @@ impl Clients {
                     return self.seen().violation(format!("batch {batch} at {t}: refused by {target}: {text}"));
                 }
             }
-            // Some clients give up: their samples stay of unknown outcome.
+            // Some clients give up, which leaves the outcome unknown.
             if left && self.unready.is_none() && rng.random_bool(0.25) {
                 break;
             }
@@ -264,7 +256,7 @@ impl Clients {
         while sent.join_next().await.is_some() {}
     }
 
-    /// Reads from a node; clients behind a balancer ask others if it does not answer.
+    /// Reads from a node. Load-balanced clients retry on other nodes.
     async fn read(&self, mut target: String, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         let tries = if self.unready.is_some() { TRIES } else { 1 };
@@ -277,7 +269,7 @@ impl Clients {
         }
     }
 
-    /// Has samples counted, each node those of its shards: none may be left out or taken twice.
+    /// Counts samples with a distributed aggregation, which must neither miss nor double-count any.
     async fn count_some(&self, target: &str, part: (usize, usize, usize), before: &[Outcome]) -> Result<()> {
         let (shape, began) = (self.history().shape, self.now());
         let counted = self.api.count(target, &shape, part, PATIENCE).await?;
@@ -289,7 +281,7 @@ impl Clients {
         let mut seen = self.seen();
         seen.reads.push(now);
         if !(least..=most).contains(&counted) {
-            let text = format!("counted {counted} samples of batch {}, there are {least} to {most}", part.0);
+            let text = format!("counted {counted} samples of batch {}, expected {least} to {most}", part.0);
             seen.violation(format!("read from {target} at {began}-{now} ms: {text}"));
         }
         Ok(())
@@ -297,7 +289,7 @@ impl Clients {
 
     fn unanswered(&self, now: u64, text: &str) {
         let mut seen = self.seen();
-        // Others may quote such an error, of a node that asked another one.
+        // Match only the prefix: a node's error may quote its own failure to connect to a peer.
         if text.starts_with("client error (Connect)") {
             seen.unsent += 1
         } else {
@@ -306,7 +298,7 @@ impl Clients {
         seen.error(now, format!("read: {text}"));
     }
 
-    /// Reads what was acknowledged last of any batch, and some time before it.
+    /// Reads and checks a range of a random batch, ending at its last acknowledged step.
     async fn read_some(&self, target: &str, seed: u64) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(seed);
         let shape = self.history().shape;

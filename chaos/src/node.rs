@@ -1,9 +1,9 @@
-//! One `metrolith serve` and its process.
+//! One `metrolith serve` process.
 //!
-//! *Invariants:* only processes started here are signalled, and only while they have not been waited for: their ids cannot
-//! belong to anybody else. A process ends with us, however we end.
+//! *Invariants:* only unreaped child processes are signalled, so their ids cannot have been reused. Children exit with
+//! this process, however it ends.
 //!
-//! *Not here:* which nodes there are (`cluster`).
+//! *Not here:* the set of nodes (`cluster`).
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,51 +17,47 @@ use crate::bucket::Bucket;
 use crate::hosts::{Hosts, run};
 use crate::rules::Rules;
 
-/// What all nodes are started with.
+/// Startup options shared by all nodes.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// The program.
+    /// The binary under test.
     pub binary: PathBuf,
-    /// The program of an earlier release that nodes begin with, if they are to be upgraded.
+    /// The binary of the earlier release that nodes start with in upgrade runs.
     pub older: Option<PathBuf>,
-    /// Where everything of this run is.
+    /// The directory for all files of this run.
     pub dir: PathBuf,
-    /// Where nodes run.
     pub hosts: Hosts,
-    /// Where their history goes.
     pub bucket: Bucket,
-    /// The library that shifts clocks, if any shall be shifted.
+    /// Path of libfaketime, if the run skews clocks.
     pub faketime: Option<PathBuf>,
-    /// Number of shards.
     pub shards: u32,
-    /// Whether `setpriv` can tie processes to us.
+    /// Whether `setpriv` is available to kill children when this process dies.
     pub setpriv: bool,
-    /// What they evaluate.
+    /// The rules that the nodes evaluate.
     pub rules: Option<Rules>,
 }
 
 /// A node, running or not.
 #[derive(Debug)]
 pub struct Node {
-    /// Which address it has.
+    /// The index that determines the node's address.
     pub slot: usize,
-    /// The program it is started with.
     pub binary: PathBuf,
-    /// Its name in the cluster.
+    /// The node's name in the cluster.
     pub name: String,
-    /// Where it answers.
+    /// Base URL of the HTTP API.
     pub url: String,
-    /// Where the others reach it.
+    /// The gRPC address for peers.
     pub grpc: String,
-    /// Others to join.
+    /// The gRPC addresses passed to `--join`.
     pub join: Vec<String>,
-    /// Whether it is stopped by SIGSTOP.
+    /// Whether the process is stopped by SIGSTOP.
     pub paused: bool,
     child: Option<Child>,
 }
 
 impl Node {
-    /// A node that does not run yet, with an empty directory.
+    /// Creates a node that has an empty directory and is not running yet.
     pub fn new(setup: &Setup, slot: usize, generation: usize, join: Vec<String>) -> Self {
         let (http, grpc) = setup.hosts.addresses(slot);
         let name = if generation == 0 { format!("n{slot}") } else { format!("n{slot}-{generation}") };
@@ -69,7 +65,7 @@ impl Node {
         Self { slot, binary, name, url: format!("http://{http}"), grpc, join, paused: false, child: None }
     }
 
-    /// Where it keeps its data; the same for all nodes of this address.
+    /// The node's directory, which is the same for all nodes that use this address slot.
     pub fn dir(&self, setup: &Setup) -> PathBuf {
         setup.dir.join(format!("n{}", self.slot))
     }
@@ -117,40 +113,40 @@ impl Node {
         Ok(())
     }
 
-    /// The file that shifts its clock.
+    /// The libfaketime file that sets the node's clock offset.
     pub fn clock(&self, setup: &Setup) -> PathBuf {
         setup.dir.join(format!("n{}.clock", self.slot))
     }
 
-    /// Its process, while it has not been waited for.
+    /// The process id, until the process is reaped.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 
-    /// How it ended, if it ended without being told to.
+    /// The exit status, if the process exited unexpectedly.
     pub fn ended(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         Some(status.to_string())
     }
 
-    /// An error if it ended although nobody told it to.
+    /// Fails if the process exited unexpectedly.
     pub fn still_runs(&mut self) -> Result<()> {
         match self.ended() {
             None => Ok(()),
-            Some(status) => Err(broken!("{} ended although it was not told to: {status}", self.name)),
+            Some(status) => Err(broken!("{} exited unexpectedly: {status}", self.name)),
         }
     }
 
-    /// Whether a process was started and not taken away.
+    /// Whether a process was started and has not been waited for.
     pub fn runs(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Waits until the process ended by itself or by a signal it has been sent.
+    /// Waits for the process to exit and returns its status.
     pub async fn wait(&mut self, patience: Duration) -> Result<String> {
-        let Some(child) = &mut self.child else { bail!("{} does not run", self.name) };
+        let Some(child) = &mut self.child else { bail!("{} is not running", self.name) };
         let status = tokio::time::timeout(patience, child.wait()).await;
-        let Ok(status) = status else { return Err(broken!("{} does not end within {patience:?}", self.name)) };
+        let Ok(status) = status else { return Err(broken!("{} did not exit within {patience:?}", self.name)) };
         self.child = None;
         self.paused = false;
         Ok(status?.to_string())
@@ -174,7 +170,7 @@ pub async fn signal(nodes: &mut [&mut Node], signal: &str) -> Result<()> {
     Ok(())
 }
 
-/// Lines of logs that no fault excuses.
+/// Finds panics and `BUG:` lines in the nodes' logs; no fault may cause these.
 pub fn complaints(dir: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {

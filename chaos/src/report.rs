@@ -1,9 +1,9 @@
-//! What a run came to: events as they happen, a verdict, a page to read.
+//! The output of a run: an event log, a verdict and a readable report.
 //!
-//! *Invariants:* valid means that faults of every kind happened, a leader was hit, and no promise was broken. What shows
-//! nothing is unknown, never valid.
+//! *Invariants:* a run is valid only if every kind of fault took effect, a leader was hit, and no guarantee was
+//! violated. An inconclusive run is unknown, never valid.
 //!
-//! *Not here:* what promises there are (`check`).
+//! *Not here:* the guarantees (`check`).
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -24,12 +24,12 @@ pub struct Events {
 }
 
 impl Events {
-    /// Into `events.jsonl` of a directory.
+    /// Creates `events.jsonl` in `dir`.
     pub fn new(dir: &Path) -> Result<Self> {
         Ok(Self { file: File::create(dir.join("events.jsonl"))? })
     }
 
-    /// Notes that something happened.
+    /// Records and prints an event.
     pub fn note(&mut self, ms: u64, event: &str, what: Value) -> Result<()> {
         writeln!(self.file, "{}", json!({"ms": ms, "event": event, "what": what}))?;
         let shown = what.as_str().map_or_else(|| what.to_string(), str::to_owned);
@@ -41,48 +41,43 @@ impl Events {
 /// A fault and its time.
 #[derive(Debug, Clone)]
 pub struct Fault {
-    /// What was done.
     pub done: Done,
-    /// Milliseconds since the beginning.
+    /// Time of injection, in milliseconds since the start of the run.
     pub begin: u64,
-    /// When it was undone and every node was ready.
+    /// When the fault was healed and every node was ready.
     pub end: u64,
 }
 
-/// Everything a verdict is made of.
+/// The inputs to a verdict.
 pub struct Findings<'a> {
-    /// What was to be done.
     pub profile: &'a Profile,
-    /// What decides it.
     pub seed: u64,
-    /// What was done, in order.
+    /// The injected faults, in order.
     pub faults: &'a [Fault],
-    /// Kinds left out, and why.
+    /// Skipped fault kinds, with the reasons.
     pub left_out: &'a [(Kind, &'static str)],
-    /// What clients saw.
     pub seen: &'a Seen,
-    /// Samples acknowledged, of unknown outcome, never sent off.
+    /// Numbers of acknowledged, unknown and unsent samples.
     pub samples: (usize, usize, usize),
-    /// Begin and end of the time with faults, milliseconds.
+    /// Start and end of the fault phase, in milliseconds.
     pub span: (u64, u64),
-    /// Why it was not carried through, if it was not.
+    /// The error that aborted the run, if any.
     pub trouble: Option<String>,
     /// Whether every node was read in full at the end.
     pub checked: bool,
 }
 
-/// The word of a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Word {
-    /// Faults happened, promises were kept.
+    /// The faults took effect and all guarantees held.
     Valid,
-    /// A promise was broken.
+    /// A guarantee was violated.
     Invalid,
-    /// The run shows nothing.
+    /// The run is inconclusive.
     Unknown,
 }
 
-/// The verdict, its reasons, and the bars that were missed.
+/// Returns the verdict, its reasons, and the missed availability targets.
 pub fn verdict(found: &Findings<'_>) -> (Word, Vec<String>, Vec<String>) {
     let missed = missed(found);
     if found.seen.broken > 0 {
@@ -109,8 +104,8 @@ pub fn verdict(found: &Findings<'_>) -> (Word, Vec<String>, Vec<String>) {
     (if reasons.is_empty() { Word::Valid } else { Word::Unknown }, reasons, missed)
 }
 
-/// The time without an acknowledgement for each fault: from its beginning where a majority stayed, else from its end, to
-/// the beginning of the next.
+/// The longest gap in acknowledgements for each fault, up to the start of the next. It is measured from the fault's
+/// start if a majority survived, otherwise from its end.
 fn write_gaps(found: &Findings<'_>) -> Vec<(Kind, u64)> {
     let next = |at: usize| found.faults.get(at + 1).map_or(found.span.1, |next| next.begin);
     let gap = |(at, fault): (usize, &Fault)| {
@@ -126,20 +121,20 @@ fn missed(found: &Findings<'_>) -> Vec<String> {
     let mut all: Vec<u64> = write_gaps(found).iter().map(|(_, gap)| *gap).collect();
     let p99 = gaps::quantile(&mut all, 99);
     if bar > 0 && p99 > bar {
-        missed.push(format!("writes were gone for {p99} ms after a fault (p99), {bar} are allowed"));
+        missed.push(format!("writes were unavailable for {p99} ms after a fault (p99), the limit is {bar} ms"));
     }
     if found.profile.no_failed_query && found.seen.unanswered > 0 {
-        missed.push(format!("{} queries failed, none may", found.seen.unanswered));
+        missed.push(format!("{} queries failed, expected none", found.seen.unanswered));
     }
     // A request that fails at one node is sent to another.
     let failed = found.seen.skipped + found.seen.given_up;
     if found.profile.balanced && failed > 0 {
-        missed.push(format!("{failed} writes failed, none may"));
+        missed.push(format!("{failed} writes failed, expected none"));
     }
     missed
 }
 
-/// Writes `verdict.json` and `report.txt`; the word, and whether all bars were met.
+/// Writes `verdict.json` and `report.txt`. Returns the verdict and whether all targets were met.
 pub fn write(dir: &Path, found: &Findings<'_>) -> Result<(Word, bool)> {
     let (word, reasons, missed) = verdict(found);
     let gaps_of = write_gaps(found);
@@ -180,7 +175,7 @@ pub fn write(dir: &Path, found: &Findings<'_>) -> Result<(Word, bool)> {
     Ok((word, missed.is_empty()))
 }
 
-/// The verdict for people.
+/// Formats the verdict as readable text.
 fn page(verdict: &Value) -> String {
     let mut out = String::new();
     let word = verdict["verdict"].as_str().unwrap_or_default().to_uppercase();

@@ -1,9 +1,9 @@
-//! Rules for a cluster that is troubled: what nodes are told, two Alertmanagers, and what must have come of it.
+//! Rule evaluation under faults: the rule files, two mock Alertmanagers, and the checks.
 //!
-//! *Invariants:* a recorded value is the time of its slot, so that no two evaluations give the same. Each series has one sample at every
-//! slot, and each alert fires once and goes on.
+//! *Invariants:* a recorded value is the time of its slot, so every evaluation yields a different value. Each series
+//! must have one sample per slot, and each alert must fire once and keep firing.
 //!
-//! *Not here:* asking nodes (`api`), faults (`faults`).
+//! *Not here:* requests to nodes (`api`), faults (`faults`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,36 +19,35 @@ use tokio::net::TcpListener;
 
 use crate::api::METRIC;
 
-/// From one slot to the next, milliseconds.
+/// The evaluation interval of all groups.
 pub const INTERVAL_MS: i64 = 5_000;
-/// Rules of a group: the last one is an alert, the one before reads the others.
+/// The last rule of a group is an alert; the one before it reads earlier rules' results.
 const RULES: usize = 20;
-/// Alertmanagers.
+/// Number of mock Alertmanagers.
 const RECEIVERS: usize = 2;
-/// Longest request that is read.
 const MOST_BYTES: usize = 16 << 20;
 
-/// What an Alertmanager was told: by alert when it began, and whether it had ended by then.
+/// The notifications an Alertmanager received: by alert name, each start time and whether the alert was resolved.
 type Told = BTreeMap<String, BTreeSet<(String, bool)>>;
 
 /// The rules of a run.
 #[derive(Debug, Clone)]
 pub struct Rules {
-    /// How many groups there are.
+    /// Number of rule groups.
     pub groups: usize,
-    /// The configuration of nodes.
+    /// The nodes' configuration file.
     pub config: PathBuf,
     told: Vec<Arc<Mutex<Told>>>,
 }
 
-/// The series that the rules of a group record, but for their number.
+/// A regular expression for the metric names that a group records.
 pub fn recorded(group: usize) -> String {
     format!("slot:{group}:.+")
 }
 
 fn group(group: usize) -> Value {
     let record = |rule: usize| match rule == RULES - 2 {
-        // It reads what the others gave: a step of its own.
+        // This rule reads other rules' results, so it needs its own step.
         true => {
             json!({"record": format!("slot:{group}:{rule}"), "expr": format!("max({{__name__=~\"slot:{group}:[0-9]\"}})")})
         }
@@ -60,7 +59,7 @@ fn group(group: usize) -> Value {
 }
 
 impl Rules {
-    /// Writes what nodes read, and starts the Alertmanagers on a host.
+    /// Writes the rule and configuration files, and starts the mock Alertmanagers on `host`.
     pub async fn start(host: &str, dir: &Path, groups: usize) -> Result<Self> {
         let (mut told, mut targets) = (Vec::new(), Vec::new());
         for _ in 0..RECEIVERS {
@@ -70,7 +69,7 @@ impl Rules {
             told.push(Arc::clone(&known));
             tokio::spawn(listen(listener, known));
         }
-        // JSON is YAML.
+        // JSON is valid YAML.
         let (rules, config) = (dir.join("rules.yml"), dir.join("metrolith.yml"));
         let all: Vec<Value> = (0..groups).map(group).collect();
         std::fs::write(&rules, json!({ "groups": all }).to_string())?;
@@ -79,7 +78,7 @@ impl Rules {
         Ok(Self { groups, config, told })
     }
 
-    /// What is wrong with what Alertmanagers were told.
+    /// Returns the violations in the notifications received so far.
     pub fn told_wrong(&self) -> Vec<String> {
         let told = self.told.iter().enumerate().flat_map(|(receiver, told)| {
             let told = told.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -87,7 +86,9 @@ impl Rules {
                 let alert = format!("On{group}");
                 let times = told.get(&alert).cloned().unwrap_or_default();
                 let is_right = times.len() == 1 && times.iter().all(|(_, ended)| !ended);
-                (!is_right).then(|| format!("Alertmanager {receiver} was told of {alert}: {times:?}"))
+                (!is_right).then(|| {
+                    format!("Alertmanager {receiver} has missing or wrong notifications for {alert}: {times:?}")
+                })
             })
         });
         told.collect()
@@ -96,13 +97,13 @@ impl Rules {
 
 async fn listen(listener: TcpListener, told: Arc<Mutex<Told>>) {
     loop {
-        // What fails is one connection, which its client tries again.
+        // A failed accept affects one connection, which its client retries.
         let Ok((stream, _)) = listener.accept().await else { continue };
         let told = Arc::clone(&told);
         tokio::spawn(async move {
             let answer = hyper::service::service_fn(|request| take(request, Arc::clone(&told)));
             let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
-            // An error is a connection that was closed.
+            // An error only means that the connection closed.
             let _ = connection.await;
         });
     }
@@ -123,7 +124,7 @@ fn note(told: &mut Told, alerts: &[Value], now_ms: i64) {
     }
 }
 
-/// A time as `2026-12-23T18:00:00.000Z`, in Unix milliseconds.
+/// Parses a time such as `2026-12-23T18:00:00.000Z` into Unix milliseconds.
 fn unix_ms(text: &str) -> Option<i64> {
     let number = |range: std::ops::Range<usize>| text.get(range)?.parse::<i64>().ok();
     let (year, month, day) = (number(0..4)?, number(5..7)?, number(8..10)?);
@@ -134,13 +135,13 @@ fn unix_ms(text: &str) -> Option<i64> {
     Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + ms)
 }
 
-/// What is wrong with the series of a group, as an answer to a range selector has them. `end` is when it was asked.
+/// Returns the violations in a group's recorded series, given the response to a range selector evaluated at `end`.
 pub fn judge(group: usize, answer: &[u8], end: i64) -> Result<Vec<String>> {
-    let answer: Value = serde_json::from_slice(answer).context("reading an answer")?;
+    let answer: Value = serde_json::from_slice(answer).context("parsing a query response")?;
     let rows = answer["data"]["result"].as_array().context("no result")?;
     let mut wrong = Vec::new();
     if rows.len() != RULES - 1 {
-        wrong.push(format!("group {group} has {} series and not {}", rows.len(), RULES - 1));
+        wrong.push(format!("group {group} has {} series, expected {}", rows.len(), RULES - 1));
     }
     for row in rows {
         let name = row["metric"]["__name__"].as_str().unwrap_or_default();
@@ -148,7 +149,7 @@ pub fn judge(group: usize, answer: &[u8], end: i64) -> Result<Vec<String>> {
             |point: &Value| Some(((point[0].as_f64()? * 1000.0).round() as i64, point[1].as_str()?.parse().ok()?));
         let points: Option<Vec<(i64, f64)>> =
             row["values"].as_array().context("no samples")?.iter().map(point).collect();
-        wrong.extend(judge_one(name, &points.context("no numbers")?, end));
+        wrong.extend(judge_one(name, &points.context("non-numeric sample")?, end));
     }
     Ok(wrong)
 }
@@ -180,7 +181,7 @@ mod tests {
         assert_eq!(judged(&[point(1), point(3)]), 1, "a slot is missing");
         assert_eq!(judged(&[point(1), (INTERVAL_MS + 5, 5.005), point(2)]), 2, "one too many");
         assert_eq!(judged(&[point(1), (2 * INTERVAL_MS, 5.0)]), 1, "another evaluation's value");
-        assert_eq!(judged(&[point(0), point(1)]), 1, "it does not go on");
+        assert_eq!(judged(&[point(0), point(1)]), 1, "evaluation stopped");
         assert_eq!(judged(&[]), 1);
     }
 
@@ -197,8 +198,8 @@ mod tests {
         };
         let (early, late) = ("2026-12-23T17:00:00.000Z", "2026-12-23T19:00:00.000Z");
         assert_eq!(told(&[alert(early, late), alert(early, late)]), 0);
-        assert_eq!(told(&[]), 1, "nobody was told");
-        assert_eq!(told(&[alert(early, late), alert(early, early)]), 1, "it ended");
-        assert_eq!(told(&[alert(early, late), alert("2026-12-23T17:30:00.000Z", late)]), 1, "it began anew");
+        assert_eq!(told(&[]), 1, "no notification");
+        assert_eq!(told(&[alert(early, late), alert(early, early)]), 1, "the alert resolved");
+        assert_eq!(told(&[alert(early, late), alert("2026-12-23T17:30:00.000Z", late)]), 1, "it restarted");
     }
 }

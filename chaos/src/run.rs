@@ -1,9 +1,18 @@
-//! One run: a cluster, clients, faults, and the check at the end.
+//! One run: a cluster, clients, faults and the final check.
 //!
-//! *Invariants:* the check comes after everything was undone and the cluster came to rest; history takes part in it, because
-//! all nodes wrote theirs to the bucket twice.
+//! *Invariants:* the final check runs after all faults are healed and the cluster is stable. It covers blocks, because
+//! all nodes have flushed at least twice by then.
 //!
-//! *Not here:* what each of these is (`cluster`, `load`, `faults`, `check`).
+//! *Terms:*
+//! - *round*: one pass over the profile's faults.
+//! - *background load*: series written by `metrolith load` and verified only at the end.
+//!
+//! *Flow:*
+//! 1. Start the nodes, the clients and the background load.
+//! 2. Inject rounds of faults until the time is up.
+//! 3. Stop the clients, flush, read everything from every node and write the report.
+//!
+//! *Not here:* the components (`cluster`, `load`, `faults`, `check`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +38,7 @@ use crate::rules::{self, INTERVAL_MS};
 use crate::schedule::{Kind, Profile};
 use crate::{Broken, broken, faults};
 
-/// Steps of one answer in the check at the end.
+/// Steps per query in the final check.
 const CHECK_STEPS: usize = 600;
 /// How long a node may take until it acknowledges writes again.
 const SERVES: Duration = Duration::from_secs(30);
@@ -38,25 +47,23 @@ const FLUSH_ROUNDS: u64 = 6;
 /// Milliseconds from one sample of a series to the next.
 const STEP_MS: i64 = 100;
 
-/// How long the newest slots of rules may take at the end.
+/// How long the final check waits for the newest rule evaluations.
 const RULES_LATE: Duration = Duration::from_secs(30);
 
-/// The file that knows what was acknowledged of the load.
+/// The ack log of the background load.
 const ACKS: &str = "load.acks";
 
-/// What a run is told.
+/// The parameters of a run.
 pub struct Plan {
-    /// What is done.
     pub profile: Profile,
-    /// What decides everything that is drawn.
+    /// Seed for the schedule, victims and sample values.
     pub seed: u64,
-    /// What nodes are started with.
     pub setup: Setup,
-    /// Kinds that cannot be done here, and why.
+    /// Fault kinds that this machine does not support, with the reasons.
     pub left_out: Vec<(Kind, &'static str)>,
 }
 
-/// A run while it goes on.
+/// A run in progress.
 struct Run {
     plan: Plan,
     cluster: Cluster,
@@ -101,11 +108,11 @@ pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(W
 }
 
 impl Run {
-    /// Everything from the first request to the check.
+    /// Runs all phases, from the first request to the final check.
     async fn all(&mut self) -> Result<()> {
         let working = tokio::spawn(Arc::clone(&self.clients).work());
         self.start_load()?;
-        // Faults hit a cluster that holds something.
+        // Write some data before the first fault.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.span.0 = self.clients.now();
         self.rules_begin().await?;
@@ -116,7 +123,7 @@ impl Run {
         self.span.1 = self.clients.now();
         if let Some(load) = &mut self.load {
             if let Some(status) = load.try_wait()? {
-                bail!("metrolith load ended before its time: {status}, see load.log");
+                bail!("metrolith load exited early: {status}, see load.log");
             }
             load.start_kill()?;
             load.wait().await?;
@@ -135,7 +142,7 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until every node has acknowledged something since now: clients send to any of them.
+    /// Waits until every node has acknowledged a new write; clients pick nodes at random.
     async fn all_take_writes(&mut self) -> Result<()> {
         let (healed, until) = (self.clients.now(), Instant::now() + SERVES);
         loop {
@@ -143,7 +150,7 @@ impl Run {
             let is_idle = |node: &&Node| served.get(&node.url).is_none_or(|at| *at <= healed);
             let Some(idle) = self.cluster.nodes.values().find(is_idle) else { return Ok(()) };
             if Instant::now() > until {
-                return Err(broken!("{} takes no writes {SERVES:?} after the last fault", idle.name));
+                return Err(broken!("{} accepts no writes {SERVES:?} after the last fault", idle.name));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -153,13 +160,13 @@ impl Run {
         self.events.note(self.clients.now(), event, what)
     }
 
-    /// Many series beside those that are read all the time; they are read at the end.
+    /// Starts the background load, whose series are only verified at the end.
     fn start_load(&mut self) -> Result<()> {
         let (series, setup) = (self.plan.profile.load_series, &self.plan.setup);
         if series == 0 {
             return Ok(());
         }
-        // Nodes come and go: whoever is there takes it.
+        // List every address slot, because nodes come and go.
         let all = (0..self.plan.profile.most).map(|slot| format!("http://{}", setup.hosts.addresses(slot).0));
         let url = all.collect::<Vec<_>>().join(",");
         let log = std::fs::File::create(setup.dir.join("load.log"))?;
@@ -171,7 +178,7 @@ impl Run {
         Ok(())
     }
 
-    /// Rounds of faults until the time is over, the first one whole.
+    /// Injects rounds of faults until the time is up. The first round always completes.
     async fn trouble_it(&mut self) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(self.plan.seed ^ 0x5eed);
         let until = Instant::now() + Duration::from_secs(self.plan.profile.seconds);
@@ -211,12 +218,12 @@ impl Run {
         !self.plan.left_out.iter().any(|(left, _)| *left == kind)
     }
 
-    /// All nodes write what they hold to the bucket; a node may just lack a leader.
+    /// Flushes all nodes, retrying because a group may briefly have no leader.
     async fn flush(&mut self) -> Result<()> {
         let until = Instant::now() + SETTLE;
         while let Err(e) = self.cluster.flush().await {
             if Instant::now() > until {
-                return Err(broken!("after {SETTLE:?} of trying: {e:#}"));
+                return Err(broken!("flush still fails after {SETTLE:?}: {e:#}"));
             }
             self.note("flush again", json!(format!("{e:#}")))?;
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -239,7 +246,7 @@ impl Run {
         self.note("checked", json!({"batches": shape.batches, "steps": steps, "nodes": self.cluster.nodes.len()}))
     }
 
-    /// Waits until all rules have been evaluated, and Alertmanagers know.
+    /// Waits until all rules have been evaluated and the Alertmanagers have received every alert.
     async fn rules_begin(&mut self) -> Result<()> {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
         let until = Instant::now() + SETTLE;
@@ -252,7 +259,7 @@ impl Run {
         self.note("rules are evaluated", json!(rules.groups))
     }
 
-    /// Reads what rules recorded, each group from another node, and what Alertmanagers were told.
+    /// Checks the recorded series, rotating through the nodes by group, and the alert notifications.
     async fn check_rules(&mut self) -> Result<()> {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
         let begin = self.clients.history().shape.base;
@@ -267,7 +274,7 @@ impl Run {
                     Ok(answer) => rules::judge(group, &answer, now)?,
                     Err(e) => vec![format!("group {group}: {e:#}")],
                 };
-                // The newest slots may still be on their way.
+                // The newest evaluations may not be written yet.
                 if judged.is_empty() || Instant::now() > until {
                     break judged;
                 }
@@ -279,7 +286,7 @@ impl Run {
         self.note("rules checked", json!(rules.groups))
     }
 
-    /// Asks every node for all that was acknowledged of the load: each must have it, and all the same.
+    /// Verifies the background load: every node must return all acknowledged samples, with the same digest.
     async fn check_load(&mut self) -> Result<()> {
         let until = Instant::now() + SETTLE;
         loop {
@@ -293,10 +300,10 @@ impl Run {
                 said.insert(found, node.name.clone());
             }
             let is_right = said.len() == 1 && said.keys().all(Result::is_ok);
-            // What was on its way when the load ended may have come meanwhile.
+            // Retry on a mismatch: writes in flight when the load stopped may have landed between two checks.
             if is_right || Instant::now() > until {
                 if !is_right {
-                    self.clients.seen().violation(format!("at the end, of the load: {said:?}"));
+                    self.clients.seen().violation(format!("final check of the background load: {said:?}"));
                 }
                 return self.note("load checked", json!(format!("{said:?}")));
             }
@@ -304,15 +311,15 @@ impl Run {
         }
     }
 
-    /// Reads some steps of a batch from every node: each must be right, and all the same.
+    /// Reads some steps of a batch from every node. The responses must be correct and identical.
     async fn check_part(&mut self, asked: &Asked<'_>, to: usize) -> Result<()> {
         let mut answers: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         let nodes: Vec<(String, String)> =
             self.cluster.nodes.values().map(|node| (node.name.clone(), node.url.clone())).collect();
         for (name, url) in nodes {
-            let bytes = self.read(&url, asked, to).await.map_err(|e| broken!("{name} does not answer: {e:#}"))?;
+            let bytes = self.read(&url, asked, to).await.map_err(|e| broken!("{name} cannot be queried: {e:#}"))?;
             for wrong in check::read(asked, &check::rows(&bytes)?) {
-                self.clients.seen().violation(format!("at the end, {name}: {wrong}"));
+                self.clients.seen().violation(format!("final check: {name}: {wrong}"));
             }
             answers.insert(name, bytes);
         }
@@ -323,7 +330,7 @@ impl Run {
             std::fs::write(dir.join(format!("answer-{first}.json")), expected)?;
             std::fs::write(dir.join(format!("answer-{other}.json")), bytes)?;
             let text = format!(
-                "at the end, {other} answers something else than {first} (batch {}, step {})",
+                "final check: {other} and {first} return different results (batch {}, step {})",
                 asked.batch, asked.from
             );
             self.clients.seen().violation(text);
@@ -362,7 +369,7 @@ impl Run {
     }
 }
 
-/// The time, Unix milliseconds.
+/// The current time in Unix milliseconds.
 #[allow(clippy::disallowed_methods, reason = "real processes live in real time")]
 pub fn now_ms() -> i64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -1,31 +1,30 @@
-//! Which faults in which order, from a seed. Pure.
+//! Derives the fault schedule from a profile and a seed, without I/O.
 //!
-//! *Invariants:* the same profile and seed give the same schedule. Every kind of a profile comes once before any comes again.
+//! *Invariants:* the same profile and seed give the same schedule. Each round runs all of a profile's faults.
 //!
-//! *Not here:* who is hit (decided when it happens: `faults`), doing it (`faults`).
+//! *Not here:* choosing victims and injecting faults (`faults`).
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// kill -9 of a node that leads something.
+    /// kill -9 of a node that leads a group.
     KillLeader,
     /// kill -9 of a majority.
     KillMajority,
     /// kill -9 of all nodes at once.
     KillAll,
-    /// SIGSTOP, later SIGCONT, of a node that leads something.
+    /// SIGSTOP, then SIGCONT, of a node that leads a group.
     Pause,
     /// A node is cut off from all others, or a pair from each other.
     Cut,
-    /// The same in one direction only.
+    /// Like `Cut`, but in one direction only.
     CutOneWay,
-    /// A third of what a node sends to the others is lost.
+    /// 30 % of the packets that a node sends to the others are dropped.
     Loss,
-    /// What a node sends and gets comes late and in another order.
+    /// A node's packets are delayed and reordered in both directions.
     Delay,
     /// The disk of a node is full.
     DiskFull,
@@ -43,7 +42,7 @@ pub enum Kind {
     Skew,
     /// A node of the older release is stopped by SIGTERM and started with the newer one.
     Upgrade,
-    /// The same the other way round.
+    /// The reverse of `Upgrade`.
     Downgrade,
     /// A node of the newer release joins.
     JoinNewer,
@@ -51,27 +50,23 @@ pub enum Kind {
     JoinOlder,
     /// The bucket cannot be reached.
     BucketAway,
-    /// The bucket takes seconds for everything.
+    /// Every bucket request takes seconds.
     BucketSlow,
-    /// The bucket fails most requests, some of them after it did what was asked.
+    /// The bucket fails most requests, some after executing them.
     BucketFails,
 }
 
-/// What faults can be made with here.
+/// The fault injection tools available on this machine.
 #[derive(Debug, Clone, Copy)]
 pub struct Means {
-    /// Network namespaces.
     pub namespaces: bool,
-    /// TAP devices.
     pub tap: bool,
-    /// `strace`.
     pub strace: bool,
-    /// libfaketime.
     pub faketime: bool,
 }
 
 impl Kind {
-    /// Its name in reports.
+    /// The name used in reports and by `--only`.
     pub fn name(self) -> &'static str {
         match self {
             Self::KillLeader => "kill-leader",
@@ -99,7 +94,7 @@ impl Kind {
         }
     }
 
-    /// Why it cannot be done here, if it cannot.
+    /// The reason this fault cannot be injected on this machine, if any.
     pub fn impossible(self, means: Means) -> Option<&'static str> {
         match self {
             Self::Cut | Self::CutOneWay | Self::Loss | Self::Delay | Self::DiskFull if !means.namespaces => {
@@ -112,7 +107,7 @@ impl Kind {
         }
     }
 
-    /// Whether a majority stays able to work: then the time without an answer counts from the fault on, else from its end.
+    /// Whether a majority survives the fault. If so, write gaps are measured from its start, otherwise from its end.
     pub fn majority_stays(self) -> bool {
         !matches!(self, Self::KillMajority | Self::KillAll)
     }
@@ -121,44 +116,42 @@ impl Kind {
 /// One fault of a schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Step {
-    /// What is done.
     pub kind: Kind,
-    /// Milliseconds until it is undone.
+    /// How long the fault lasts.
     pub hold_ms: u64,
-    /// Milliseconds of rest after it.
+    /// The pause after the fault is healed.
     pub rest_ms: u64,
 }
 
-/// What a run is made of.
+/// The cluster size, faults, load and availability targets of a run.
 #[derive(Debug, Clone)]
 pub struct Profile {
-    /// Its name.
     pub name: &'static str,
-    /// Nodes at the beginning.
+    /// Initial number of nodes.
     pub nodes: usize,
-    /// Most nodes at the same time.
+    /// Maximum number of nodes at any time.
     pub most: usize,
-    /// Seconds of faults; all kinds are done once even if that takes longer.
+    /// Duration of the fault phase. The first round completes even if it takes longer.
     pub seconds: u64,
-    /// What is done.
+    /// The faults of one round.
     pub kinds: Vec<Kind>,
-    /// In the order given instead of a drawn one.
+    /// Whether faults run in the listed order instead of being shuffled.
     pub in_order: bool,
-    /// Bounds of a fault's time, milliseconds.
+    /// Minimum and maximum duration of a fault.
     pub hold_ms: (u64, u64),
-    /// Bounds of the rest after it, milliseconds.
+    /// Minimum and maximum pause after a fault.
     pub rest_ms: (u64, u64),
-    /// Milliseconds from one fault's beginning to the next one's at the least.
+    /// Minimum time between the starts of two faults.
     pub period_ms: u64,
-    /// Series of `metrolith load` beside the checked ones.
+    /// Number of background series written by `metrolith load`.
     pub load_series: u64,
-    /// Groups of rules that are evaluated meanwhile.
+    /// Number of rule groups evaluated during the run.
     pub rule_groups: usize,
-    /// Longest the writes may be gone after a fault that leaves a majority, milliseconds (p99); 0 is no bar.
+    /// Maximum p99 write gap after a fault; 0 sets no target.
     pub gap_bar_ms: u64,
     /// Whether no query may fail.
     pub no_failed_query: bool,
-    /// Whether clients send only to nodes that say they are ready, as behind a load balancer: then no write may fail.
+    /// Whether clients send only to ready nodes, as behind a load balancer. If so, no write may fail.
     pub balanced: bool,
 }
 
@@ -205,7 +198,7 @@ impl Profile {
         };
         let profile = match name {
             "short" => short,
-            // A majority stays, and no shard is without one for long: then no slot is left out.
+            // These faults keep a majority and interrupt shards only briefly, so no slot may be skipped.
             "rules" => Self {
                 name: "rules",
                 seconds: 600,
@@ -283,7 +276,7 @@ impl Profile {
         Some(profile)
     }
 
-    /// The faults of one round over all kinds; the rounds of a run follow each other.
+    /// Returns the faults of one round, which covers all of the profile's kinds.
     pub fn round(&self, seed: u64, round: u64) -> Vec<Step> {
         let mut rng = StdRng::seed_from_u64(seed.wrapping_add(round.wrapping_mul(0x9e37_79b9)));
         let mut kinds = self.kinds.clone();
