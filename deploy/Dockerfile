@@ -1,8 +1,8 @@
-# One binary on an image without a shell. Built from the repository's root:
+# A single binary on an image without a shell. Build from the repository root:
 #   docker build -f deploy/Dockerfile -t metrolith:0.1.0 .
-# Releases name both images by digest as well: --build-arg BUILD=rust:…@sha256:… --build-arg BASE=…@sha256:…
+# Releases also pin both images by digest: --build-arg BUILD=rust:…@sha256:… --build-arg BASE=…@sha256:…
 ARG BUILD=docker.io/library/rust:1.95.0-bookworm
-# glibc of the same Debian, libgcc, the certificates of public authorities, and nothing that could be run.
+# Provides glibc from the same Debian release, libgcc and public CA certificates, but no executables.
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM ${BUILD} AS build
@@ -19,14 +19,14 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 
 FROM ${BASE}
 COPY --from=build /out/metrolith /usr/local/bin/metrolith
-# A volume mounted here takes over its owner.
+# A volume mounted here inherits this directory's owner.
 COPY --from=build --chown=65532:65532 /out/data /var/lib/metrolith
 USER 65532:65532
 WORKDIR /var/lib/metrolith
 VOLUME /var/lib/metrolith
 EXPOSE 9009 9095
 STOPSIGNAL SIGTERM
-# A node that waits for its cluster does not answer yet: it is starting, not ill.
+# The start period is long because a node cannot serve queries while it waits for its cluster.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=10m --retries=6 \
     CMD ["/usr/local/bin/metrolith", "query", "vector(1)"]
 ENTRYPOINT ["/usr/local/bin/metrolith"]

@@ -1,4 +1,4 @@
-# Shows alerts on its page and tells nobody: a receiver with an address is for those who run this.
+# Shows alerts in the UI but sends no notifications. Add your own receiver to get them.
 route:
   receiver: nobody
   group_by: [alertname, cluster]

@@ -1,4 +1,4 @@
-# What somebody should look at. Names and meanings: docs/operations.md, "What to watch".
+# Alerts for Metrolith. The metrics are explained in docs/operations.md, "What to watch".
 groups:
   - name: metrolith
     rules:
@@ -7,31 +7,31 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer: one more like it and shards have no majority"
+          summary: "{{ $labels.instance }} is down; if another node fails, shards lose their majority"
       - alert: MetrolithLogStalled
         expr: metrolith_raft_log_stalled == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no space for its log"
+          summary: "{{ $labels.instance }} has no disk space for its write-ahead log"
       - alert: MetrolithFsyncSlow
         expr: |
           histogram_quantile(0.99, sum by (instance, le) (rate(metrolith_raft_log_fsync_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the disk of {{ $labels.instance }} is slow, and every acknowledgement waits for it"
+          summary: "the disk of {{ $labels.instance }} is slow, which delays write acknowledgements"
       - alert: MetrolithSnapshotsFail
         expr: increase(metrolith_raft_snapshots_failed_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot write snapshots: its log grows"
+          summary: "{{ $labels.instance }} cannot write snapshots, so its write-ahead log keeps growing"
       - alert: MetrolithBucketAway
         expr: metrolith_flush_backlog_bytes > 0 or metrolith_catalog_backlog_age_seconds > 600
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "history waits in memory and in the log: the bucket has not taken all of it for 15 minutes"
+          summary: "uploads to the bucket have been behind for 15 minutes; the backlog is held in memory and in the log"
       - alert: MetrolithFlushesFail
         expr: increase(metrolith_flush_failures_total[15m]) > 0
         for: 15m
@@ -42,16 +42,16 @@ groups:
         expr: metrolith_compaction_quarantined_blocks > 0
         labels: {severity: critical}
         annotations:
-          summary: "a block in the bucket cannot be read; the log of {{ $labels.instance }} names it"
+          summary: "a block in the bucket cannot be read; see the logs of {{ $labels.instance }} for its name"
       - alert: MetrolithWritesRefused
         expr: rate(metrolith_write_overloaded_total[5m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is over a bound and answers writes with 503"
+          summary: "{{ $labels.instance }} is overloaded and rejects writes with 503"
       - alert: MetrolithWritesNotTaken
         expr: sum by (instance) (rate(metrolith_distributor_retries_total[5m])) > 0
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} finds nobody who takes the samples of some shards: a majority is away, or a disk is full"
+          summary: "{{ $labels.instance }} cannot write to some shards: a majority is unreachable, or a disk is full"

@@ -1,4 +1,4 @@
-# Three Metrolith nodes over an S3 server, written to by a Prometheus and read by a Grafana, to try a cluster on one machine.
+# A demo cluster on one machine: three Metrolith nodes on an S3 server, with Prometheus writing and Grafana reading.
 name: metrolith
 
 x-metrolith: &metrolith
@@ -16,14 +16,14 @@ x-metrolith: &metrolith
     make-bucket:
       condition: service_completed_successfully
   restart: unless-stopped
-  # A stop in order takes at most 30 s.
+  # A graceful shutdown takes at most 30 s.
   stop_grace_period: 45s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  # Whoever asks for "metrolith" gets the addresses of all nodes.
+  # The name "metrolith" resolves to all nodes.
   networks:
     default:
       aliases: [metrolith]
@@ -72,7 +72,7 @@ services:
 
   prometheus:
     image: docker.io/prom/prometheus:v3.5.0
-    # What is older is read from Metrolith.
+    # Retention is short because older data is read from Metrolith.
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=6h]
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
@@ -91,7 +91,7 @@ services:
   grafana:
     image: docker.io/grafana/grafana:12.1.0
     environment:
-      # Only this machine reaches it; whoever does may look.
+      # No login is required, because the port is only published on loopback.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Editor
       GF_ANALYTICS_REPORTING_ENABLED: "false"

@@ -1,4 +1,4 @@
-# What the nodes cannot say themselves.
+# Evaluated by Prometheus, because a cluster without a majority cannot evaluate rules.
 groups:
   - name: majority
     rules:
@@ -7,4 +7,4 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} nodes do not answer: shards with most of their replicas there take no writes"
+          summary: "{{ $value }} nodes are down: shards with a majority of replicas on them accept no writes"

@@ -1,13 +1,13 @@
-# What all three nodes are told; their command lines say what differs.
+# Settings shared by all three nodes; per-node settings are flags in compose.yaml.
 data_dir: /var/lib/metrolith
 http: 0.0.0.0:9009
 grpc: 0.0.0.0:9095
-# The same list for every node: the first one named makes the cluster once the others wait for it.
+# Use the same list on every node. The first one bootstraps the cluster once the others have contacted it.
 join: metrolith-1:9095,metrolith-2:9095,metrolith-3:9095
 bucket: s3://metrics/metrolith
-# Nodes are drained and removed through it, by whoever reaches the port of HTTP.
+# Needed to drain and remove nodes. Anyone who can reach the HTTP port can use it.
 enable_admin_api: true
-# One machine stands for three here.
+# Scaled down, because all three nodes share one machine.
 shards: 6
 head:
   max_memory_bytes: 512MiB
@@ -17,7 +17,7 @@ query:
 store:
   cache_memory_bytes: 64MiB
   cache_disk_bytes: 1GiB
-# The rules that watch the nodes are evaluated by them.
+# The nodes evaluate their own alerting rules.
 rule_files: [/etc/alerts.yml]
 evaluation_interval: 15s
 external_url: http://127.0.0.1:9009/

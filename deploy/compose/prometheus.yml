@@ -1,4 +1,4 @@
-# Scrapes everything here and sends all of it to Metrolith.
+# Scrapes the demo's services and writes all samples to Metrolith.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -6,11 +6,11 @@ global:
     cluster: compose
 
 remote_write:
-  # Any node takes any sample; the name stands for all three.
+  # Any node accepts any sample; the name resolves to all three.
   - url: http://metrolith:9009/api/v1/write
     remote_timeout: 30s
 
-# A cluster without a majority evaluates no rules: somebody else has to say so.
+# A cluster without a majority evaluates no rules, so Prometheus raises that alert.
 rule_files: [majority.yml]
 
 alerting:

@@ -6,7 +6,7 @@ resources:
   - statefulset.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# Its name carries a hash of what it holds, so a change restarts the pods, one after the other.
+# The ConfigMap's name includes a content hash, so a change triggers a rolling restart.
 configMapGenerator:
   - name: metrolith
     files: [metrolith.yaml]

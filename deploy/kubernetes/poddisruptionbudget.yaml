@@ -1,4 +1,4 @@
-# Of three replicas two are a majority: only one pod at a time may be away on purpose.
+# A majority needs two of three replicas, so only one pod may be evicted at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

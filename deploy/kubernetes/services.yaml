@@ -1,4 +1,4 @@
-# Where clients write and query: any node answers for all.
+# The endpoint for writes and queries. Any node can serve any request.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - {name: http, port: 9009, targetPort: http}
 ---
-# Names of the single pods, under which the nodes know each other.
+# Per-pod DNS names, which the nodes use to reach each other.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,14 +1,14 @@
-# /etc/metrolith/metrolith.yaml of each node of a cluster. Only grpc_advertise and zone differ from machine to machine.
+# /etc/metrolith/metrolith.yaml for a cluster node. Only grpc_advertise and zone differ between machines.
 # The unit sets the data directory, /var/lib/metrolith.
 http: 0.0.0.0:9009
 grpc: 0.0.0.0:9095
-# This machine, written as the list below writes it.
+# This machine's address, exactly as it appears in the join list.
 grpc_advertise: metrolith-1.example.org:9095
 zone: a
-# The same list on all machines: the first one named makes the cluster once the others wait for it.
+# Use the same list on every machine. The first one bootstraps the cluster once the others have contacted it.
 join: metrolith-1.example.org:9095,metrolith-2.example.org:9095,metrolith-3.example.org:9095
 bucket: s3://metrics/metrolith
-# Lets `metrolith cluster drain` and `remove` in, from whoever reaches the port of HTTP.
+# Needed for `metrolith cluster drain` and `remove`. Anyone who can reach the HTTP port can use it.
 enable_admin_api: true
 
 # TLS between the nodes; the user metrolith must be able to read the files.

@@ -1,12 +1,13 @@
-# /etc/metrolith/metrolith.yaml: the settings of this node, which is alone and keeps its history on its own disk. docs/configuration.md
-# has all of them. `systemctl reload metrolith` takes up limits, overrides, rule_files and the log level.
+# /etc/metrolith/metrolith.yaml for a single-node cluster that stores its blocks on local disk. See
+# docs/configuration.md for all settings. `systemctl reload metrolith` applies limits, overrides, rule_files and the log
+# level.
 # The unit sets the data directory, /var/lib/metrolith.
 http: 0.0.0.0:9009
 
-# If it may become a cluster later: every node needs the bucket, and it is settled at the first start.
+# Set this if you may add nodes later: all nodes must share the bucket, which is fixed at the first start.
 #bucket: s3://metrics/metrolith
 
-# A backup needs it. Whoever reaches the port of HTTP can then remove nodes, too.
+# Needed for backups. Anyone who can reach the HTTP port can then also remove nodes.
 #enable_admin_api: true
 
 #limits:

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: metrolith
-description: Three nodes of Metrolith, a long-term store for Prometheus metrics, over a bucket
+description: A cluster of Metrolith, a long-term store for Prometheus metrics, backed by object storage
 type: application
 version: 0.1.0
 appVersion: 0.1.0

@@ -1,36 +1,36 @@
-# The image that deploy/Dockerfile makes. Without a tag it is that of the chart's version.
+# The image built from deploy/Dockerfile. The tag defaults to the chart's appVersion.
 image:
   repository: registry.example.org/metrolith
   tag: ""
 
-# Nodes. For fewer ones first `metrolith cluster drain` and `remove` those that go.
+# Number of nodes. Before lowering it, run `metrolith cluster drain` and `remove` for the nodes that will go.
 replicas: 3
 
-# Where history is kept; all nodes use it, and it cannot be changed later.
+# Long-term storage shared by all nodes. It cannot be changed later.
 bucket: s3://metrics/metrolith
-# Secret with the credentials of the bucket (AWS_REGION, AWS_ACCESS_KEY_ID, …). It may be missing where the pods' identity opens it.
+# Secret with the bucket credentials (AWS_REGION, AWS_ACCESS_KEY_ID, …). Optional with workload identity.
 bucketSecret: metrolith-bucket
-# Service account of the pods, where the bucket knows them by it.
+# The pods' service account, for bucket access through workload identity.
 serviceAccountName: ""
 
 # Settings of all nodes, as in a configuration file (docs/configuration.md): limits, overrides and so on.
 config:
-  # Nodes are drained and removed through it, by whoever reaches the port of HTTP.
+  # Needed to drain and remove nodes. Anyone who can reach the HTTP port can use it.
   enable_admin_api: true
-  # The metrics are scraped: pods are annotated for that.
+  # The pods are annotated for scraping instead.
   self_monitoring:
     enabled: false
   log:
     format: json
 
-# Secret with tls.crt, tls.key and ca.crt for TLS between the nodes, as cert-manager makes it for `tlsServerName`. Pods with and without
-# TLS do not understand each other: in a cluster that runs set replicas to 0 in between.
+# Secret with tls.crt, tls.key and ca.crt for TLS between nodes, as issued by cert-manager for `tlsServerName`. Pods
+# with and without TLS cannot communicate, so scale a running cluster to 0 replicas before switching.
 tlsSecret: ""
 tlsServerName: metrolith.internal
 
 storage:
   size: 50Gi
-  # Empty is the default of the cluster.
+  # Empty selects the default storage class.
   className: ""
 
 resources:

@@ -1,11 +1,11 @@
-{{/* The name of everything in the release, and the label by which its pods are selected. */}}
+{{/* The name of the release's objects, also used as the pod selector label. */}}
 {{- define "metrolith.name" -}}
 {{- $name := .Release.Name -}}
 {{- if not (contains .Chart.Name $name) }}{{ $name = printf "%s-%s" $name .Chart.Name }}{{ end -}}
 {{- $name | trunc 45 | trimSuffix "-" -}}
 {{- end }}
 
-{{/* What all nodes are told. The list of nodes is the same for each: the first one makes the cluster once the others wait for it. */}}
+{{/* Settings shared by all nodes. The first node in `join` bootstraps the cluster once the others have contacted it. */}}
 {{- define "metrolith.config" -}}
 {{- $name := include "metrolith.name" . -}}
 {{- $join := list -}}

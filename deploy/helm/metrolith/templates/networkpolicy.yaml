@@ -1,4 +1,4 @@
-# Without TLS gRPC asks nobody who they are: only the nodes themselves reach it.
+# Without TLS, gRPC is unauthenticated, so only the nodes may reach its port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -6,10 +6,10 @@ metadata:
 spec:
   serviceName: {{ include "metrolith.name" . }}-peers
   replicas: {{ .Values.replicas }}
-  # After all pods were away none can be ready before a majority runs: they start together.
+  # Start pods together: after a full outage, none becomes ready until a majority is running.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # Before the next pod restarts, this one has caught up and leads again.
+  # Let a pod catch up and regain leadership before the next one restarts.
   minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
@@ -19,7 +19,7 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9009"
-        # Another configuration restarts the pods, one after the other.
+        # A configuration change triggers a rolling restart.
         checksum/config: {{ include "metrolith.config" . | sha256sum }}
     spec:
       automountServiceAccountToken: false
@@ -32,7 +32,7 @@ spec:
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
-      # 5 s of preStop, and at most 30 s in which leads are handed over and snapshots written.
+      # 5 s of preStop, and at most 30 s to transfer leadership and write snapshots.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -48,7 +48,7 @@ spec:
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: {{ include "metrolith.name" . }}}
       topologySpreadConstraints:
-        # A cluster whose machines carry no zones can be scheduled as well.
+        # A soft constraint, so that machines without zone labels also work.
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
@@ -67,17 +67,17 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            # Kubernetes copies it from the machine from 1.35 on; empty before, and then replicas are spread over nodes only.
+            # Kubernetes 1.35+ copies this label from the machine. Without it, replicas are only spread over nodes.
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
           envFrom:
-            # AWS_REGION, AWS_ACCESS_KEY_ID, …; not needed where the pod's identity opens the bucket.
+            # AWS_REGION, AWS_ACCESS_KEY_ID, …; not needed with workload identity.
             - secretRef: {name: {{ .Values.bucketSecret }}, optional: true}
           ports:
             - {name: http, containerPort: 9009}
             - {name: grpc, containerPort: 9095}
-          # Answers as soon as the process runs, also while it waits for its cluster.
+          # Succeeds as soon as the process runs, even while it waits for its cluster.
           startupProbe:
             httpGet: {path: /-/healthy, port: http}
             periodSeconds: 5
@@ -94,7 +94,7 @@ spec:
             failureThreshold: 2
           lifecycle:
             preStop:
-              # Until no more requests are sent here. Kubernetes 1.30 or later; the image has no shell to sleep in.
+              # Wait until traffic stops arriving. Needs Kubernetes 1.30+, because the image has no sleep command.
               sleep: {seconds: 5}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext:

@@ -8,7 +8,7 @@ datasources:
     isDefault: true
     jsonData:
       httpMethod: POST
-      # what Metrolith answers as; Grafana chooses its requests by it
+      # The Prometheus version that Metrolith emulates; Grafana uses it to choose API calls.
       prometheusType: Prometheus
       prometheusVersion: 3.14.0
       timeInterval: 15s
