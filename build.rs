@@ -1,5 +1,4 @@
-//! Compiles the vendored Prometheus wire formats and what nodes say to each other; `protox` parses them, so no protoc is
-//! needed.
+//! Compiles the vendored Prometheus wire formats and the peer protocol. `protox` parses them, so protoc is not needed.
 
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Has release builds from a repository say their revision. Others would be built anew with each commit.
+/// Embeds the Git revision in release builds. Other profiles omit it to avoid a rebuild after every commit.
 fn name_revision() {
     println!("cargo:rerun-if-env-changed=METROLITH_REVISION");
     let history = Path::new(".git/logs/HEAD");

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a chaos profile (chaos/README.md) on METROLITH_BIN, or on a release build made now, with CHAOS_BIN, or one made now.
-# What it found is in target/chaos/PROFILE-SEED-TIME.
+# Runs a chaos profile (chaos/README.md) against METROLITH_BIN using the runner CHAOS_BIN. Either is built if unset,
+# Metrolith in release mode. Results go to target/chaos/PROFILE-SEED-TIME.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 profile=${1:-short} seed=${2:-1}

@@ -1,11 +1,11 @@
-"""Processor time of a cluster of NODES nodes beside that of one node, for the same writes and the same queries.
+"""Compares the CPU time of a cluster of NODES nodes with that of a single node, for the same writes and queries.
 
-All nodes run on this machine and their seconds are added up: what replication and distribution cost, not how fast they
-are. The load goes to the first node, queries are asked of it, each ROUNDS times after one that does not count. One node and
-the cluster take turns, PAIRS times; the middle figures count, because one run differs from the next by a fifth. What nodes
-send each other is what the kernel has counted on their connections (ss, of iproute2).
+All nodes run on this machine and their CPU seconds are summed, so this measures the cost of replication and
+distribution, not their speed. Writes and queries go to the first node. Each query runs ROUNDS times after one warm-up.
+Single-node and cluster runs alternate PAIRS times, and medians are reported because runs vary by about 20 %. Traffic
+between nodes comes from the kernel's connection counters (ss, from iproute2).
 
-Environment: NODES (3), SERIES (50000), SCRAPES (90), SHARDS (12), CONCURRENCY (32: requests at the same time, as from many
+Environment: NODES (3), SERIES (50000), SCRAPES (90), SHARDS (12), CONCURRENCY (32 concurrent requests, to mimic many
 senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), METROLITH (path of a release build).
 """
 
@@ -62,13 +62,13 @@ class Cluster:
         self.wait_rest(min(nodes, 3))
 
     def reshard(self, shards: int) -> None:
-        """Gives the cluster another number of shards and waits for them."""
+        """Reshards the cluster and waits for the new shards."""
         subprocess.run([peers.METROLITH, "cluster", "reshard", "--url", self.urls[0], str(shards)], check=True)
         time.sleep(5)
         self.wait_rest(min(len(self.urls), 3))
 
     def wait_rest(self, replicas: int) -> None:
-        """Until every shard has its replicas and a leader."""
+        """Waits until every shard has all its replicas, then for SETTLE seconds."""
         for _ in range(1200):
             with urllib.request.urlopen(self.urls[0] + "/api/v1/cluster", timeout=10) as answer:
                 groups = [g for g in json.load(answer)["data"]["groups"] if g["shard"] is not None]
@@ -82,7 +82,7 @@ class Cluster:
         return sum(peers.cpu_seconds(child.pid) for child in self.children)
 
     def peer_bytes(self) -> int:
-        """Bytes sent on the connections between nodes; each has both its ends on this machine."""
+        """Bytes sent on the connections between nodes; both ends of each are on this machine."""
         ends = " or ".join(f"sport = :{port} or dport = :{port}" for port in self.peer_ports)
         listed = subprocess.run(["ss", "-tinH", ends], stdout=subprocess.PIPE, check=True, text=True).stdout
         return sum(map(int, re.findall(r"bytes_sent:(\d+)", listed)))

@@ -16,7 +16,7 @@ for source in fuzz/fuzz_targets/*.rs; do
   mkdir -p "fuzz/artifacts/$name" "fuzz/target/corpus/$name"
   kept=fuzz/corpus/$name
   echo "fuzz: $name for $seconds s"
-  # New inputs go to target/; only what is minimised by hand is kept in fuzz/corpus.
+  # New inputs go to target/; fuzz/corpus holds only manually minimised inputs.
   "fuzz/target/$target/release/examples/$name" -max_total_time="$seconds" -rss_limit_mb=2048 -timeout=10 -print_final_stats=1 \
     -artifact_prefix="fuzz/artifacts/$name/" "fuzz/target/corpus/$name" $([ -d "$kept" ] && echo "$kept")
 done

@@ -1,12 +1,13 @@
-"""Processor time of a cluster most of whose shards have nothing to do, and how soon such a shard takes a write.
+"""Measures the CPU time of a mostly idle cluster, and the latency of the first write to a quiesced shard.
 
-NODES nodes get SHARDS shards and come to rest until the groups have fallen silent. Then three things are measured: processor
-seconds per node while nothing happens; the same while ACTIVE series are written every five seconds, each a shard of its
-own; and how long the first write to one silent shard takes, WRITES times for shards all of whose replicas live and WRITES
-times right after the last node was killed, when a third of the shards has lost its leader.
+Starts NODES nodes with SHARDS shards, waits until the groups quiesce, and measures:
+  1. CPU time per node while idle.
+  2. CPU time per node while ACTIVE series, each in its own shard, are written every five seconds.
+  3. The latency of the first write to a quiesced shard: WRITES times with all nodes up, and WRITES times right after
+     killing the last node, which leaves a third of the shards without a leader.
 
-Environment: NODES (3), SHARDS (1000), ACTIVE (10), IDLE seconds of each measurement (60), SETTLE seconds until groups are
-silent (150), WRITES (20), METROLITH (path of a release build).
+Environment: NODES (3), SHARDS (1000), ACTIVE (10), IDLE seconds per measurement (60), SETTLE seconds until groups
+quiesce (150), WRITES (20), METROLITH (path of a release build).
 """
 
 import json
@@ -15,7 +16,7 @@ import subprocess
 import tempfile
 import time
 
-# The cluster begins with fewer shards, so that it soon has all its replicas.
+# Start with fewer shards, so that the cluster is fully replicated sooner.
 SHARDS = int(os.environ.pop("SHARDS", "1000"))
 SETTLE = float(os.environ.pop("SETTLE", "150"))
 
@@ -32,7 +33,7 @@ def load(url: str, *options: object) -> list[str]:
 
 
 def share(cluster: cluster_cost.Cluster) -> str:
-    """Processor time of each node over IDLE seconds, in parts of one core."""
+    """CPU usage of each node over IDLE seconds, as a percentage of one core."""
     before = [peers.cpu_seconds(child.pid) for child in cluster.children]
     time.sleep(IDLE)
     after = [peers.cpu_seconds(child.pid) for child in cluster.children]
@@ -40,7 +41,7 @@ def share(cluster: cluster_cost.Cluster) -> str:
 
 
 def first_writes(url: str, seed: int) -> str:
-    """Seconds until one sample of a new series is acknowledged, the longest and the middle one of WRITES."""
+    """Seconds until one sample of a new series is acknowledged, as the maximum and median of WRITES writes."""
     took = []
     for n in range(WRITES):
         report = subprocess.run(

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Resident memory of a node: idle, with 200,000 series, after each was replaced ten times, and once that is flushed. A second node
-# takes as many samples of the same series: all that the first one needs more comes of the replaced ones.
-# Blocks are hardly cached, as that memory is for queries. METROLITH_BIN is the program, a build for distribution if it is not given.
+# Measures a node's resident memory: idle, with 200,000 series, after replacing all series ten times, and after a flush.
+# A control run writes as many samples without churn, so the difference is the cost of churn. The block cache is kept
+# small because it only serves queries. METROLITH_BIN is the binary (default: a dist build).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [ -z "${METROLITH_BIN:-}" ]; then
@@ -13,7 +13,7 @@ resident() { printf '%-52s %5d MiB\n' "$1" "$(($(awk '/VmRSS/{print $2}' "/proc/
 load() { "$METROLITH_BIN" load --url "http://127.0.0.1:$port" --series 200000 --scrapes 2 --max-speed --seed "$1" >/dev/null; }
 flush() { curl -sf -X POST "127.0.0.1:$port/api/v1/admin/flush"; }
 
-# A node that gets the series of these seeds one after another, and a minute later those of the last seed again.
+# Starts a node, writes the series of each seed in turn, and a minute later those of the last seed again.
 measure() {
   dir=$(mktemp -d)
   "$METROLITH_BIN" serve --data-dir "$dir" --http "127.0.0.1:$port" --grpc "127.0.0.1:$((port + 1))" \

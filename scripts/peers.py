@@ -1,16 +1,16 @@
-"""Processor and memory of servers under one load, one after the other: builds of Metrolith, VictoriaMetrics, Prometheus.
+"""Compares the CPU and memory cost of writes across Metrolith builds, VictoriaMetrics and Prometheus.
 
-Each server starts with an empty directory on free loopback ports. The load is the same remote write, made by
-`metrolith load`. Counted are the processor seconds of the server alone, from before the load until it has settled (all
-merging that follows from the load is part of its price), and its resident memory then, less what it held when idle. Every
-server has a column, with the version that it says it is.
+The servers run one at a time, each with an empty directory and free loopback ports, under the same `metrolith load`.
+CPU time covers only the server, from before the load until it settles, so it includes the merges that the load causes.
+Memory is the resident size at that point minus the idle size. Each server gets a column with its reported version.
 
 Environment:
-  METROLITH_BINS  builds of Metrolith as NAME=PATH, with blanks between them: "old=/tmp/metrolith new=target/release/metrolith".
-                  The last one makes the load. Default: the build for distribution (cargo build --profile dist), or METROLITH (a path)
-  PEERS           the others, from PATH or target/tools: "victoria-metrics prometheus". NAME=PATH takes another build, whose
-                  file name begins like the server's
-  ONLY            one of all these names
+  METROLITH_BINS  Metrolith builds as space-separated NAME=PATH: "old=/tmp/metrolith new=target/release/metrolith".
+                  The last one generates the load. Default: METROLITH (a path), or else the dist build
+                  (cargo build --profile dist)
+  PEERS           other servers, from PATH or target/tools: "victoria-metrics prometheus". NAME=PATH selects another
+                  build, whose file name must start with the server's name
+  ONLY            measure only the server with this name
   SERIES (200000), SCRAPES (20), SETTLE seconds (15)
 """
 
@@ -60,10 +60,10 @@ def prometheus(http: str, directory: str) -> list[str]:
 
 @dataclasses.dataclass(frozen=True)
 class Kind:
-    """A sort of server: its arguments for an address and a directory."""
+    """A server type, with a function that builds its arguments from an address and a directory."""
 
     arguments: Callable[[str, str], list[str]]
-    # Whether an answer of 2xx means that the samples are on disk.
+    # Whether a 2xx response means that the samples are on disk.
     durable: bool
 
 
@@ -76,7 +76,7 @@ KINDS = {
 
 @dataclasses.dataclass(frozen=True)
 class Server:
-    """A program to measure, under the name of its column."""
+    """A binary to measure; `name` is its column heading."""
 
     name: str
     kind: str
@@ -86,13 +86,13 @@ class Server:
         return [self.program, *KINDS[self.kind].arguments(f"127.0.0.1:{port}", directory)]
 
     def version(self) -> str:
-        """What the program says it is."""
+        """The version that the binary reports."""
         said = subprocess.run([self.program, "--version"], capture_output=True, text=True, timeout=60)
         found = re.search(r"\bv?(\d+\.\d+[^\s,)]*)", said.stdout + said.stderr)
         return found[1] if found else self.packaged_version()
 
     def packaged_version(self) -> str:
-        """What Debian says it is: not all of its builds know."""
+        """The Debian package version, for builds that do not report their own."""
         program = pathlib.Path(self.program)
         changes = program.parents[1] / "share/doc" / program.name / "changelog.Debian.gz"
         if not changes.exists():
@@ -110,7 +110,7 @@ def tool(name: str) -> str:
 
 
 def pairs(text: str) -> list[tuple[str, str]]:
-    """Names and paths of `NAME=PATH NAME …`; no path where none is given."""
+    """Parses `NAME=PATH NAME …` into names and paths; a missing path is empty."""
     return [(name, path) for name, _, path in (word.partition("=") for word in text.split())]
 
 
@@ -125,7 +125,7 @@ def builds() -> list[Server]:
 
 
 def others() -> list[Server]:
-    """The servers beside them."""
+    """The servers to compare Metrolith with."""
     servers = []
     for name, path in pairs(os.environ.get("PEERS", "victoria-metrics prometheus")):
         kind = next((kind for kind in KINDS if pathlib.Path(path or name).name.startswith(kind)), None)
@@ -147,7 +147,7 @@ def chosen() -> list[Server]:
     return [server for server in servers if only in (None, "", server.name)]
 
 
-# What makes the load, and what scripts of clusters start.
+# The build that generates the load, and that the cluster scripts start.
 METROLITH = builds()[-1].program
 
 
@@ -165,7 +165,7 @@ def wait_ready(url: str, child: subprocess.Popen[bytes], log: str) -> None:
     for _ in range(600):
         if child.poll() is not None:
             sys.exit(f"{url} ended before it was ready:\n{pathlib.Path(log).read_text()[-2000:]}")
-        # The last one is of VictoriaMetrics.
+        # VictoriaMetrics uses /health.
         for page in ("/-/ready", "/health"):
             try:
                 with urllib.request.urlopen(url + page, timeout=2) as answer:
@@ -199,7 +199,7 @@ def load(url: str, *options: str) -> dict[str, Any]:
 
 @dataclasses.dataclass(frozen=True)
 class Cost:
-    """What a server took for the load."""
+    """A server's resource usage and performance under the load."""
 
     cpu: float
     memory: float

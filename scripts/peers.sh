@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Builds of Metrolith beside each other and beside VictoriaMetrics and Prometheus: see scripts/peers.py (writes) and
-# scripts/query_peers.py (queries, with the argument query_peers) and scripts/rule_peers.py (rules) for what is counted and how
-# servers are chosen.
+# Benchmarks Metrolith builds against each other, VictoriaMetrics and Prometheus. The argument selects the script: peers
+# (writes, the default), query_peers or rule_peers. Each documents its measurements and how to choose servers.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 ./scripts/tools.sh

@@ -1,14 +1,13 @@
-"""Processor and memory of queries over the same data, one server after the other: builds of Metrolith and others.
+"""Compares the CPU and memory cost of queries over the same data across Metrolith builds and other servers.
 
-Each server starts with an empty directory on a free loopback port, takes the same remote write (`metrolith load`), settles
-(merging included: Metrolith compacts every period that is over), starts again so that memory of the load is not reused,
-and is asked the queries below, each ROUNDS times after one that does not count. Counted for a query are the processor
-seconds of the server alone and the most memory it held meanwhile, the first time included, less what it held before.
-Answers are compared by the number of series and of points: the servers extrapolate rates differently, so values are left
-to the tests.
+The servers run one at a time, each with an empty directory and a free loopback port. Each receives the same `metrolith
+load`, settles (Metrolith compacts every finished period) and restarts, so that memory from the load is not reused. Each
+query then runs ROUNDS times after one warm-up. Its cost is the server's CPU time and the peak growth of its memory; the
+peak includes the warm-up. Results are compared only by their numbers of series and points, because the servers
+extrapolate rates differently; the tests check values.
 
-Environment: SERIES (2000), SCRAPES (960: 4 h), INTERVAL (15s), ROUNDS (10), SETTLE seconds (10), STEP seconds (60), and which
-servers, as scripts/peers.py says: METROLITH_BINS, PEERS, ONLY.
+Environment: SERIES (2000), SCRAPES (960: 4 h), INTERVAL (15s), ROUNDS (10), SETTLE seconds (10), STEP seconds (60).
+METROLITH_BINS, PEERS and ONLY select the servers, as in scripts/peers.py.
 """
 
 import dataclasses
@@ -31,10 +30,10 @@ ROUNDS = int(os.environ.get("ROUNDS", "10"))
 SETTLE = float(os.environ.get("SETTLE", "10"))
 STEP = int(os.environ.get("STEP", "60"))
 
-# Every metric, as far as no two of them differ by their names alone.
+# Covers as many metrics as possible without two series that differ only in their metric name.
 ALL_RATES = 'sum(rate({__name__=~"http_request_duration_seconds_bucket|http_requests_total|node_cpu_seconds_total|go_gc_duration_seconds"}[5m]))'
 
-# Name, query, whether it is asked over the whole range (else at its end).
+# Name, query, and whether it is a range query (otherwise an instant query at the end of the range).
 QUERIES = [
     ("rate, sum by", "sum by (instance) (rate(node_cpu_seconds_total[5m]))", True),
     ("rate, sum", "sum(rate(node_cpu_seconds_total[5m]))", True),
@@ -59,9 +58,9 @@ QUERIES = [
 
 
 def ask(url: str, query: str, ranged: bool, start: int, end: int) -> tuple[int, int]:
-    """Numbers of series and of points of an answer."""
+    """Runs a query and returns the numbers of series and points in its result."""
     times = {"start": start, "end": end, "step": STEP} if ranged else {"time": end}
-    # Nobody may answer from what it kept of the round before.
+    # Bypass result caches filled by the previous round.
     fields = {"query": query, "nocache": "1", **times}
     path = "/api/v1/query_range" if ranged else "/api/v1/query"
     request = urllib.request.Request(url + path, data=urllib.parse.urlencode(fields).encode())
@@ -91,7 +90,7 @@ def stop_server(child: subprocess.Popen[bytes]) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class Cost:
-    """What a query took, and the numbers of series and points it found."""
+    """A query's CPU time and peak memory, and the numbers of series and points it found."""
 
     cpu: float
     peak: int
@@ -123,7 +122,7 @@ def measure(server: peers.Server, start: int, end: int) -> dict[str, Cost]:
             url = f"http://127.0.0.1:{port}"
             load = [peers.METROLITH, "load", "--url", url, "--series", str(SERIES), "--scrapes", str(SCRAPES)]
             load += ["--interval", f"{INTERVAL}s", "--start-time", str(start * 1000), "--max-speed", "--json"]
-            # Prometheus refuses what lies behind a head it has cut meanwhile: one scrape after the other.
+            # Send scrapes in order: Prometheus rejects samples older than a head block it has already cut.
             load += ["--concurrency", "1"]
             subprocess.run(load, stdout=subprocess.PIPE, check=True)
             time.sleep(SETTLE)

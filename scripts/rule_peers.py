@@ -1,11 +1,13 @@
-"""Processor time of evaluating rules over the same series, one server after the other: builds of Metrolith and Prometheus.
+"""Compares the CPU cost of evaluating rules over the same series across Metrolith builds and Prometheus.
 
-Each server starts with an empty directory on a free loopback port and takes real scrapes by remote write, moved to now: half an hour
-at once, then one each 15 s. For a minute it has no rules; then it reads those of RULES, all of them at one interval, and after 30 s
-of that evaluations are counted. The processor time of an evaluation is what the server takes beyond that of the first minute.
+The servers run one at a time, each with an empty directory and a free loopback port. Each receives real scrapes by
+remote write, shifted to the present: half an hour at once, then one every 15 s. It runs without rules for a minute as a
+baseline, then loads RULES with a common interval. Counting starts after a 30 s warm-up. The cost of the evaluations is
+the CPU time above the baseline.
 
-Environment: RULES, a directory of rule files, and SAMPLES, one with real_series.parquet and real_samples.parquet (default: those of
-METROLITH_SHARED), INTERVAL seconds (5), WINDOW seconds (120), and which servers, as scripts/peers.py says: METROLITH_BINS, PEERS, ONLY.
+Environment: RULES (a directory of rule files) and SAMPLES (a directory with real_series.parquet and
+real_samples.parquet), both under METROLITH_SHARED by default; INTERVAL seconds (5), WINDOW seconds (120).
+METROLITH_BINS, PEERS and ONLY select the servers, as in scripts/peers.py.
 """
 
 import dataclasses
@@ -25,7 +27,7 @@ os.environ.setdefault("PEERS", "prometheus")
 
 import peers
 
-# They have no types.
+# Imported dynamically because these modules have no type stubs.
 pc, pq = importlib.import_module("pyarrow.compute"), importlib.import_module("pyarrow.parquet")
 
 SHARED = pathlib.Path(os.environ.get("METROLITH_SHARED", peers.ROOT.parent / "shared"))
@@ -49,17 +51,17 @@ def varint(n: int) -> bytes:
 
 
 def field(number: int, content: bytes) -> bytes:
-    """A field of a protobuf message that is bytes."""
+    """Encodes a length-delimited protobuf field."""
     return varint(number << 3 | 2) + varint(len(content)) + content
 
 
 def snappy(content: bytes) -> bytes:
-    """The bytes as they are, in snappy's block format."""
+    """Wraps bytes in snappy's block format without compressing them."""
     return varint(len(content)) + b"\xfc" + struct.pack("<I", len(content) - 1) + content
 
 
 class Scrapes:
-    """Real scrapes, by their number."""
+    """Recorded real scrapes, indexed by sequence number."""
 
     def __init__(self, count: int) -> None:
         table = pq.read_table(SAMPLES / "real_samples.parquet")
@@ -77,7 +79,7 @@ class Scrapes:
             self.samples[number].append((series, offset, value))
 
     def send(self, url: str, number: int, at_ms: int) -> None:
-        """Writes a scrape as one of another time."""
+        """Writes a scrape with its timestamps shifted to `at_ms`."""
         rows = []
         for series, offset, value in self.samples[number]:
             sample = b"\x09" + struct.pack("<d", value) + b"\x10" + varint(at_ms + offset)
@@ -88,7 +90,7 @@ class Scrapes:
 
 
 def configure(server: peers.Server, directory: str, command: list[str]) -> list[str]:
-    """The command with a configuration whose rules are in the directory `rules`."""
+    """Extends the command with a configuration that loads rules from the `rules` directory."""
     pathlib.Path(directory, "rules").mkdir()
     pathlib.Path(directory, "rules/none.yaml").write_text("groups: []\n")
     times = f"evaluation_interval: {INTERVAL}s"
@@ -108,7 +110,7 @@ def evaluations(url: str) -> int:
 
 @dataclasses.dataclass
 class Feed:
-    """Sends scrapes to a server as time goes by."""
+    """Sends scrapes to a server in real time."""
 
     scrapes: Scrapes
     url: str
@@ -126,7 +128,7 @@ class Feed:
     def run(self, seconds: float) -> None:
         end = time.time() + seconds
         while time.time() < end:
-            # The jitter of a scrape is within its interval: it is over when the next one begins.
+            # A scrape's samples are spread over its interval, so send it when the next one begins.
             due = (self.begin_ms / 1000) + (self.sent + 1) * SCRAPE
             time.sleep(max(0.0, min(due, end) - time.time()))
             if time.time() >= due:
@@ -134,7 +136,7 @@ class Feed:
 
 
 def measure(server: peers.Server, scrapes: Scrapes) -> tuple[float, int, float]:
-    """Microseconds of processor time for each evaluation, how many there were, and the share of a core without rules."""
+    """Returns CPU microseconds per evaluation, the evaluation count, and the share of a core used without rules."""
     port = peers.free_port()
     url = f"http://127.0.0.1:{port}"
     with tempfile.TemporaryDirectory(prefix="rules-", dir=peers.ROOT / "target") as directory:

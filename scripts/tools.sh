@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Fetches what the end-to-end tests compare Metrolith with, into target/tools: Debian's Prometheus, its node exporter, its
-# Alertmanager and VictoriaMetrics, Chromium, Helm, and a Python with DuckDB, deltalake, Polars, a client of the
-# API and the schemas of Kubernetes. Nothing is installed on the machine, no service is started.
-# Safe to run again: what is there stays. Tests look in PATH first, then in target/tools.
+# Downloads the tools for the end-to-end tests into target/tools: Debian's Prometheus, node exporter, Alertmanager and
+# VictoriaMetrics, Chromium, Helm, and a Python environment with DuckDB, deltalake, Polars, a Prometheus API client and
+# the Kubernetes schemas. It installs nothing system-wide and starts no services.
+# Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tools=$PWD/target/tools
@@ -20,7 +20,7 @@ fetch_deb prometheus-node-exporter prometheus-node-exporter
 fetch_deb victoria-metrics victoria-metrics
 fetch_deb prometheus-alertmanager prometheus-alertmanager
 
-# With the libraries that it needs and the machine lacks, in a directory of their own; the program is there once all of it is.
+# Unpacks Chromium and any missing libraries into their own directory. The launcher is written last, marking success.
 fetch_chromium() {
   command -v chromium >/dev/null && return
   [ -x "$tools/root/usr/bin/chromium" ] && return
@@ -29,7 +29,7 @@ fetch_chromium() {
   rm -rf "$tools/chromium" && mkdir -p "$tools/chromium" "$tools/root/usr/bin"
   (
     cd "$tools/chromium"
-    # Lists of packages may be old, or none.
+    # The package lists may be stale or missing.
     { [ -n "$(missing)" ] && apt-get -qq download $(missing) 2>/dev/null; } || { apt-get -qq update && apt-get -qq download $(missing); }
     for package in *.deb; do dpkg -x "$package" . && rm "$package"; done
   )

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Upgrades a cluster of the revision $1 to the current sources, node by node and under load, then lets nodes of both join
-# each other: the profiles `upgrade` and `mixed` of chaos/README.md, with seed $2. METROLITH_OLD_BIN and METROLITH_BIN name
-# programs that are built already.
+# Tests a rolling upgrade under load from revision $1 to the current sources, then joins nodes of both releases. Runs
+# the `upgrade` and `mixed` profiles of chaos/README.md with seed $2. Set METROLITH_OLD_BIN and METROLITH_BIN to use
+# prebuilt binaries.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 from=${1:-} seed=${2:-1}
@@ -14,13 +14,13 @@ if [ -z "${METROLITH_OLD_BIN:-}" ]; then
     echo "upgrade: this repository has no revision $from" >&2
     exit 2
   fi
-  # Programs of earlier revisions are kept, and what was compiled for them: the next one takes less time.
+  # Keep the binaries and build artefacts of earlier revisions to speed up later runs.
   home=$PWD/target/upgrade
   METROLITH_OLD_BIN=$home/metrolith-$revision
   if [ ! -x "$METROLITH_OLD_BIN" ]; then
     mkdir -p "$home"
     trap 'git worktree remove --force "$home/tree" 2>/dev/null || true' EXIT
-    # A run that was killed has left its worktree behind.
+    # A killed run may have left its worktree behind.
     git worktree remove --force "$home/tree" 2>/dev/null || rm -rf "$home/tree"
     git worktree prune
     git worktree add --quiet --detach "$home/tree" "$revision"
