@@ -1,9 +1,9 @@
-//! What a file claims about itself, looked at before it is believed.
+//! Validates the sizes that a Parquet file declares, before the decoder allocates for them.
 //!
-//! *Invariants:* what passed these checks makes the `parquet` crate allocate a bounded multiple of the bytes that are there,
-//! except for runs of equal values, which [`MAX_VALUES`] and [`MAX_PAGE_BYTES`] bound.
+//! *Invariants:* input that passes these checks makes the `parquet` crate allocate a bounded multiple of its size,
+//! except for runs of equal values, which [`MAX_VALUES`] and [`MAX_PAGE_BYTES`] limit.
 //!
-//! *Not here:* whether the claims are true: decoding tells (`fetch`).
+//! *Not here:* checking that the declared sizes are correct, which happens during decoding (`fetch`).
 
 use bytes::Bytes;
 use parquet::errors::ParquetError;
@@ -13,15 +13,15 @@ use super::fetch::{OpenFile, Rows};
 use super::sparse::Sparse;
 use super::thrift::{self, PageHeader};
 
-/// Most values of a column that are decoded in one go; a row group has fewer ([`MAX_GROUP_VALUES`](super::writer)).
+/// Maximum number of values decoded from a column at once; a row group has fewer ([`MAX_GROUP_VALUES`](super::writer)).
 ///
-/// A run of equal values takes no room in a file: without a limit a few bytes would fill any memory.
+/// A run of equal values takes almost no space in a file, so without a limit a few bytes could exhaust memory.
 pub(super) const MAX_VALUES: u64 = 1 << 27;
 
-/// Most bytes of a page, uncompressed.
+/// Maximum uncompressed size of a page.
 pub(super) const MAX_PAGE_BYTES: u64 = 1 << 29;
 
-/// Looks at the footer before it is parsed; parsing says what is wrong with its length, or that more bytes are needed.
+/// Validates the footer before parsing. An invalid length or a too short `tail` is left for the parser to report.
 pub(super) fn check_footer(tail: &Bytes, size: u64) -> Result<(), ParquetError> {
     let Some(trailer) = tail.len().checked_sub(8) else { return Ok(()) };
     let length = tail[trailer..].first_chunk().map_or(0, |n| u32::from_le_bytes(*n) as usize);
@@ -33,7 +33,7 @@ pub(super) fn check_footer(tail: &Bytes, size: u64) -> Result<(), ParquetError> 
     }
 }
 
-/// Looks at the offset indexes before they are parsed.
+/// Validates the offset indexes before parsing.
 pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, size: u64) -> Result<(), ParquetError> {
     let begin = size - tail.len() as u64;
     for chunk in metadata.row_groups().iter().flat_map(|g| g.columns()) {
@@ -50,7 +50,7 @@ pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, siz
     Ok(())
 }
 
-/// Looks at the headers of all pages that are about to be decoded: what they claim is allocated.
+/// Validates the headers of the pages about to be decoded, because the decoder allocates the sizes they declare.
 pub(super) fn check_pages(
     file: &OpenFile,
     bytes: &Sparse,
@@ -89,17 +89,17 @@ pub(super) fn check_pages(
     Ok(())
 }
 
-/// Longest header of a page that is read; ours take a tenth of it.
+/// Maximum size of a page header; the writer's headers are about a tenth of this.
 const HEADER_BYTES: usize = 4096;
 
-/// What the pages of a column may still hold.
+/// The number of values that the remaining pages of a column may hold.
 struct Budget<'a> {
     root: &'a str,
     values: u64,
 }
 
 impl Budget<'_> {
-    /// Counts the page at `at`; where the next one begins.
+    /// Charges the page at offset `at` to the budget and returns the offset of the next page.
     fn take(&mut self, bytes: &Sparse, at: u64) -> Result<u64, String> {
         let part = bytes.read(at, HEADER_BYTES).map_err(|e| e.to_string())?;
         let wrong = |what: &str| format!("column {} has a page at {at} with {what}", self.root);
@@ -108,7 +108,7 @@ impl Budget<'_> {
             return Err(wrong(&format!("{} values in {} bytes", header.values, header.uncompressed)));
         }
         let values = if header.is_dictionary { 0 } else { header.values };
-        self.values = self.values.checked_sub(values).ok_or_else(|| wrong("more values than are read at once"))?;
+        self.values = self.values.checked_sub(values).ok_or_else(|| wrong("too many values for one read"))?;
         Ok(at.saturating_add(header.len as u64).saturating_add(header.compressed))
     }
 }

@@ -1,8 +1,8 @@
-//! Values as exact decimals: integers after a power of ten and a common divisor.
+//! Encodes values as exact decimals: integers scaled by a power of ten and a common divisor.
 //!
-//! *Invariants:* [`split`] succeeds only if [`Decimal::value`] gives every value back with the same 64 bits.
+//! *Invariants:* [`split`] succeeds only if [`Decimal::value`] restores every value bit for bit.
 //!
-//! *Not here:* stale markers, which are no values (`samples`).
+//! *Not here:* stale markers, which are stored as nulls (`samples`).
 
 /// Highest power of ten used; 10²² is the last one a double holds exactly.
 const MAX_SCALE: usize = 18;
@@ -10,26 +10,26 @@ const MAX_SCALE: usize = 18;
 /// Largest scaled integer a double holds exactly.
 const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 
-/// Largest unscaled integer taken: its product with the divisor never overflows.
+/// Largest unscaled integer accepted, so that multiplying by the divisor never overflows.
 const MAX_WHOLE: i64 = 1 << 62;
 
-/// Adding and subtracting it rounds a double below 2⁵¹ to an integer, without a call into libm.
+/// Adding and then subtracting this rounds a double below 2⁵¹ to an integer, without a call into libm.
 const ROUNDER: f64 = 6_755_399_441_055_744.0;
 
 const POW10: [f64; MAX_SCALE + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
 
-/// How integers become values again: `integer × mul ÷ 10^scale`.
+/// Parameters that convert stored integers to values: `integer × mul ÷ 10^scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decimal {
     /// Power of ten, 0..=18.
     pub scale: u8,
-    /// Common divisor taken out, at least 1.
+    /// The common divisor that was factored out, at least 1.
     pub mul: i64,
 }
 
 impl Decimal {
-    /// Takes what was stored; `None` when no writer stores it.
+    /// Validates stored parameters; returns `None` if they are out of range.
     pub fn from_stored(scale: i64, mul: i64) -> Option<Self> {
         let scale = u8::try_from(scale).ok().filter(|s| usize::from(*s) <= MAX_SCALE)?;
         (mul >= 1).then_some(Self { scale, mul })
@@ -42,7 +42,7 @@ impl Decimal {
     }
 }
 
-/// Writes the integers of `values` behind `out`; `None` (and `out` as before) when one has no exact form.
+/// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
 pub fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     let from = out.len();
     let scale = if whole(values, out) { Some(0) } else { scaled(values, out, from) };
@@ -92,7 +92,7 @@ fn at_scale(v: f64, scale: usize) -> Option<i64> {
     exact.then_some(n)
 }
 
-/// Divides all by their greatest common divisor and returns it.
+/// Divides the integers by their greatest common divisor and returns the divisor.
 fn divide_out(integers: &mut [i64]) -> i64 {
     let mut common = 0u64;
     for n in integers.iter() {

@@ -1,32 +1,32 @@
-//! Integers of a page: Parquet's `DELTA_BINARY_PACKED`, decoded as they are asked for.
+//! Streaming decoder for Parquet's `DELTA_BINARY_PACKED` integers.
 //!
-//! *Invariants:* no byte outside of the given ones is read, whatever they claim; memory is that of one miniblock.
+//! *Invariants:* malformed input never causes an out-of-bounds read; memory use is one miniblock.
 //!
 //! *Not here:* writing (the `parquet` crate does), nulls and rows (`levels`).
 //!
-//! Spec: parquet-format, Encodings.md, "Delta Encoding". Read with the generic decoder, integers took three times as long.
+//! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;
 
-/// The values of a page that are not read yet.
+/// A cursor over the integers of a page.
 pub(super) struct DeltaReader<'a> {
     bytes: &'a [u8],
-    /// Values that follow, those decoded included.
+    /// Number of unread values, including those already in `decoded`.
     left: usize,
     miniblock: usize,
     miniblocks: usize,
-    /// Bit widths of the miniblocks of this block that were not begun.
+    /// Bit widths of the remaining miniblocks of the current block.
     widths: &'a [u8],
     min_delta: i64,
     last: i64,
     decoded: Vec<i64>,
-    /// How many of `decoded` were handed out.
+    /// Index of the next unread value in `decoded`.
     at: usize,
 }
 
 impl<'a> DeltaReader<'a> {
-    /// A reader at the front of `bytes`; the error says what is wrong.
+    /// Parses the header at the start of `bytes`.
     pub(super) fn new(bytes: &'a [u8]) -> Result<Self, String> {
         let mut reader = Self {
             bytes,
@@ -44,20 +44,20 @@ impl<'a> DeltaReader<'a> {
         let left = reader.varint()?;
         let miniblock = block.checked_div(miniblocks).unwrap_or(0);
         if miniblock == 0 || miniblock % 8 != 0 || miniblock > MAX_MINIBLOCK as u64 || miniblock * miniblocks != block {
-            return Err(format!("integers in blocks of {block} in {miniblocks}"));
+            return Err(format!("invalid delta block size: {block} values in {miniblocks} miniblocks"));
         }
         reader.last = reader.zigzag()?;
         (reader.miniblock, reader.miniblocks) = (miniblock as usize, miniblocks as usize);
-        reader.left = usize::try_from(left).map_err(|_| format!("{left} integers"))?;
+        reader.left = usize::try_from(left).map_err(|_| format!("too many integers: {left}"))?;
         if left > 0 {
-            // The first value stands in the header, alone.
+            // The first value is stored in the header.
             reader.decoded.reserve_exact(miniblock as usize);
             reader.decoded.push(reader.last);
         }
         Ok(reader)
     }
 
-    /// Hands the next `n` values to `each`, some at a time.
+    /// Passes the next `n` values to `each`, in batches.
     pub(super) fn take(&mut self, mut n: usize, mut each: impl FnMut(&[i64])) -> Result<(), String> {
         self.count(n)?;
         while n > 0 {
@@ -72,7 +72,6 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    /// Passes over `n` values.
     pub(super) fn skip(&mut self, mut n: usize) -> Result<(), String> {
         self.count(n)?;
         let ready = n.min(self.decoded.len() - self.at);
@@ -85,7 +84,7 @@ impl<'a> DeltaReader<'a> {
                 self.at = n;
                 return Ok(());
             }
-            // Only where the next miniblock begins matters: a sum, in any order, is several times faster than all values.
+            // Only the miniblock's last value is needed, and a plain sum is several times faster than a prefix sum.
             let sum = deltas.iter().fold(0i64, |sum, delta| sum.wrapping_add(*delta));
             let least = self.min_delta.wrapping_mul(deltas.len() as i64);
             self.last = self.last.wrapping_add(least).wrapping_add(sum);
@@ -96,18 +95,18 @@ impl<'a> DeltaReader<'a> {
 
     fn count(&mut self, n: usize) -> Result<(), String> {
         self.left =
-            self.left.checked_sub(n).ok_or_else(|| format!("a list of {n} integers where {} are left", self.left))?;
+            self.left.checked_sub(n).ok_or_else(|| format!("expected {n} integers, only {} are left", self.left))?;
         Ok(())
     }
 
-    /// Decodes the next miniblock; `left` values follow.
+    /// Decodes the next miniblock; `left` is the number of values remaining in the page.
     fn decode(&mut self, left: usize) -> Result<(), String> {
         self.unpack(left)?;
         self.add_up();
         Ok(())
     }
 
-    /// Makes values of the deltas of a miniblock.
+    /// Converts the deltas of a miniblock to values, in place.
     fn add_up(&mut self) {
         let (mut last, min) = (self.last, self.min_delta);
         for value in &mut self.decoded {
@@ -117,7 +116,7 @@ impl<'a> DeltaReader<'a> {
         self.last = last;
     }
 
-    /// Unpacks the next miniblock, its deltas above the least; `left` values follow.
+    /// Unpacks the next miniblock's deltas, relative to `min_delta`; `left` values remain in the page.
     fn unpack(&mut self, left: usize) -> Result<(), String> {
         let width = match self.widths.split_first() {
             Some((width, rest)) => {
@@ -126,26 +125,26 @@ impl<'a> DeltaReader<'a> {
             }
             None => {
                 self.min_delta = self.zigzag()?;
-                let widths = self.bytes.split_at_checked(self.miniblocks).ok_or("a block of integers is cut")?;
+                let widths = self.bytes.split_at_checked(self.miniblocks).ok_or("truncated delta block")?;
                 self.bytes = widths.1;
-                let (first, rest) = widths.0.split_first().ok_or("a block of integers is cut")?;
+                let (first, rest) = widths.0.split_first().ok_or("truncated delta block")?;
                 self.widths = rest;
                 *first
             }
         };
         if width > 64 {
-            return Err(format!("integers of {width} bits"));
+            return Err(format!("invalid bit width {width}"));
         }
         let whole = self.miniblock / 8 * usize::from(width);
         let count = self.miniblock.min(left);
-        // The last miniblock may end with its last value.
+        // The last miniblock may be unpadded.
         let used = (count * usize::from(width)).div_ceil(8);
         if used > self.bytes.len() {
-            return Err("a block of integers is cut".into());
+            return Err("truncated delta block".into());
         }
         self.decoded.resize(count, 0);
         self.at = 0;
-        // With what follows: values are read by the word.
+        // Pass the following bytes too, because values are loaded a word at a time.
         unpack(self.bytes, usize::from(width), &mut self.decoded);
         self.bytes = &self.bytes[whole.min(self.bytes.len())..];
         Ok(())
@@ -154,14 +153,14 @@ impl<'a> DeltaReader<'a> {
     fn varint(&mut self) -> Result<u64, String> {
         let mut n = 0;
         for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.bytes.split_first().ok_or("a block of integers is cut")?;
+            let (byte, rest) = self.bytes.split_first().ok_or("truncated delta block")?;
             self.bytes = rest;
             n |= u64::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Ok(n);
             }
         }
-        Err("an integer of more than ten bytes".into())
+        Err("varint is longer than ten bytes".into())
     }
 
     fn zigzag(&mut self) -> Result<i64, String> {
@@ -186,13 +185,13 @@ fn unpack(packed: &[u8], width: usize, out: &mut [i64]) {
 }
 
 fn unpack_narrow<const W: usize>(packed: &[u8], out: &mut [i64]) {
-    // Eight values take W bytes; the last one is read with up to seven bytes behind it.
+    // Eight values take W bytes; loading the last one reads up to seven bytes beyond them.
     let groups = (out.len() / 8).min(packed.len().saturating_sub(8) / W);
     let (fast, rest) = out.split_at_mut(8 * groups);
     for (g, out) in fast.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         *out = unpack_eight::<W>(&packed[g * W..g * W + W + 8]);
     }
-    // At the end of a page there may be none behind.
+    // At the end of a page those extra bytes may be missing, so copy to a padded buffer.
     for (g, out) in rest.chunks_mut(8).enumerate() {
         let left = &packed[((groups + g) * W).min(packed.len())..];
         let mut bytes = [0; 40];
@@ -211,7 +210,7 @@ fn unpack_eight<const W: usize>(bytes: &[u8]) -> [i64; 8] {
     })
 }
 
-/// Any width up to 64, value by value.
+/// Unpacks any width up to 64, one value at a time.
 fn unpack_wide(packed: &[u8], width: usize, out: &mut [i64]) {
     let mask = if width == 64 { u64::MAX } else { (1 << width) - 1 };
     for (i, value) in out.iter_mut().enumerate() {
@@ -239,7 +238,7 @@ mod tests {
 
     use super::*;
 
-    /// What the crate writes for a page of these values.
+    /// Encodes `values` as one page with the `parquet` crate.
     fn encoded(values: &[i64]) -> Vec<u8> {
         let schema = Arc::new(parse_message_type("message m { required int64 v; }").unwrap());
         let properties = WriterProperties::builder()
@@ -275,7 +274,7 @@ mod tests {
         reader.skip(70).unwrap();
         reader.take(200, |v| out.extend_from_slice(v)).unwrap();
         assert_eq!(out, values[70..270]);
-        assert!(reader.skip(731).is_err(), "more than there are");
+        assert!(reader.skip(731).is_err(), "skips past the end");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! Which rows a row group of samples or histograms has: its scalar columns, decoded and kept.
+//! The row directory of a samples or histograms row group: its scalar columns, decoded and cached.
 //!
 //! *Invariants:* `series` ascends strictly; all columns have one entry per row.
 //!
@@ -11,38 +11,38 @@ use arrow_array::{Array, ArrayRef, RecordBatch};
 use super::decimal::Decimal;
 use crate::model::TimeRange;
 
-/// Columns of a file of samples that make its directory.
+/// The columns of a samples file that form its directory.
 pub(crate) const SAMPLE_COLUMNS: [&str; 6] = ["series_id", "min_ts", "max_ts", "timeline_id", "scale", "mul"];
 
-/// Columns of a file of histograms that make its directory.
+/// The columns of a histograms file that form its directory.
 pub(crate) const HISTOGRAM_COLUMNS: [&str; 4] = ["series_id", "min_ts", "max_ts", "timeline_id"];
 
-/// The scalars of a row group.
+/// The scalar columns of a row group.
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
     series: Vec<u32>,
     timeline: Vec<u32>,
     min_ts: Vec<i64>,
     max_ts: Vec<i64>,
-    /// How decimals become values; `None` where the row holds doubles. Empty for histograms.
+    /// Decimal parameters of each row; `None` if the row holds doubles. Empty for histograms.
     decimal: Vec<Option<Decimal>>,
 }
 
-/// A wanted row.
+/// A row that matches a selection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Hit {
     /// Row within the row group.
     pub(crate) row: u32,
-    /// Position of its series in the list of wanted series.
+    /// Index of the row's series among the selected series.
     pub(crate) at: usize,
     pub(crate) timeline: u32,
-    /// Bounds of its timestamps.
+    /// First and last timestamp of the row.
     pub(crate) span: TimeRange,
     pub(crate) decimal: Option<Decimal>,
 }
 
 impl Directory {
-    /// Adds the rows of a batch; the error says what is wrong with them.
+    /// Validates and appends the rows of a batch.
     pub(crate) fn extend(&mut self, batch: &RecordBatch) -> Result<(), String> {
         let from = self.series.len();
         let ids = |name: &str| {
@@ -58,7 +58,7 @@ impl Directory {
         self.min_ts.extend(times("min_ts")?);
         self.max_ts.extend(times("max_ts")?);
         if !self.series[from.saturating_sub(1)..].is_sorted_by(|a, b| a < b) {
-            return Err("series_id does not ascend".into());
+            return Err("series_id is not strictly ascending".into());
         }
         let Some(scale) = batch.column_by_name("scale") else { return Ok(()) };
         let scale = scale.as_primitive_opt::<Int8Type>().ok_or_else(|| wrong("scale"))?;
@@ -68,15 +68,15 @@ impl Directory {
                 (false, false) => None,
                 (true, true) => {
                     let found = Decimal::from_stored(scale.value(i).into(), mul.value(i));
-                    Some(found.ok_or_else(|| format!("scale {} or mul {}", scale.value(i), mul.value(i)))?)
+                    Some(found.ok_or_else(|| format!("invalid scale {} or mul {}", scale.value(i), mul.value(i)))?)
                 }
-                _ => return Err("one of scale and mul is null, the other not".into()),
+                _ => return Err("only one of scale and mul is null".into()),
             });
         }
         Ok(())
     }
 
-    /// The rows of the wanted series (ascending) that may have a sample in `range`.
+    /// Returns the rows of the series in `wanted` (ascending) that may have a sample in `range`.
     pub(crate) fn hits(&self, wanted: &[u32], range: TimeRange) -> Vec<Hit> {
         let mut hits = Vec::new();
         let (Some(first), Some(last)) = (self.series.first(), self.series.last()) else { return hits };
@@ -93,7 +93,6 @@ impl Directory {
         hits
     }
 
-    /// Heap bytes held.
     pub(crate) fn heap_bytes(&self) -> usize {
         4 * (self.series.capacity() + self.timeline.capacity())
             + 8 * (self.min_ts.capacity() + self.max_ts.capacity())
@@ -110,5 +109,5 @@ fn required<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, Stri
 }
 
 fn wrong(name: &str) -> String {
-    format!("column {name} has another type, nulls or negative numbers")
+    format!("column {name} has the wrong type, nulls or negative numbers")
 }

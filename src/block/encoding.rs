@@ -1,12 +1,12 @@
-//! How columns become Parquet: properties per kind, and writing a column page by page.
+//! Parquet writer properties for each kind of file, and helpers that write a column page by page.
 //!
-//! *Invariants:* list pages end where the caller ends them, scalars lie in one page per row group; statistics only on
-//! scalars. Nothing of the machine or the moment goes into a file.
+//! *Invariants:* the caller chooses the page boundaries of lists; scalars take one page per row group; only scalars
+//! have statistics. No host name or wall-clock time goes into a file.
 //!
-//! *Not here:* which columns there are (`schema`), what is in them (`samples`, `timelines`, `series`, `histograms`).
+//! *Not here:* column definitions (`schema`), column contents (`samples`, `timelines`, `series`, `histograms`).
 //!
-//! The crate cuts a page after a `write_batch` that reached the row limit; with a limit of one row and batches that are
-//! never split, each `write_batch` is one page.
+//! The `parquet` crate ends a page after a `write_batch` that reaches the row limit. With a limit of one row and
+//! batches that are never split, each `write_batch` produces one page.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use parquet::schema::types::ColumnPath;
 
 use super::schema::{Kind, VERSION, VERSION_KEY};
 
-/// Never split a batch, never cut a page for its size: pages end where we say.
+/// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
 
 /// A file being written with the low-level column writers.
@@ -33,13 +33,13 @@ pub(crate) type File = SerializedFileWriter<Vec<u8>>;
 /// A row group being written.
 pub(crate) type RowGroup<'a> = SerializedRowGroupWriter<'a, Vec<u8>>;
 
-/// A file for row groups written column by column.
+/// Creates a file whose row groups are written column by column.
 pub(crate) fn new_file(schema: &Schema, properties: WriterProperties) -> Result<File> {
     let schema = ArrowSchemaConverter::new().convert(schema)?;
     SerializedFileWriter::new(Vec::new(), schema.root_schema_ptr(), Arc::new(properties))
 }
 
-/// A file for record batches.
+/// Creates a file that is written from Arrow record batches.
 pub(crate) fn new_arrow_file(schema: &Schema, properties: WriterProperties) -> Result<ArrowWriter<Vec<u8>>> {
     let options = ArrowWriterOptions::new().with_properties(properties).with_skip_arrow_metadata(true);
     ArrowWriter::try_new_with_options(Vec::new(), Arc::new(schema.clone()), options)
@@ -79,11 +79,11 @@ pub(crate) fn properties(kind: Kind, level: i32) -> Result<WriterProperties> {
     Ok(built.build())
 }
 
-/// Columns shared by samples and histograms.
+/// Configures the columns shared by samples and histograms.
 fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
     let p = plain_scalar(p, "series_id", Encoding::DELTA_BINARY_PACKED);
     let p = plain_scalar(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
-    // One page per row group, read once and kept (`directory`): worth compressing.
+    // These take one page per row group and are read once and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
 }
 
@@ -99,7 +99,7 @@ fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPro
 
 fn created(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
     let p = list(p, "created.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
-    // The null count tells a reader that a row group has none at all.
+    // The null count lets a reader skip row groups without start timestamps.
     p.set_column_statistics_enabled(path("created.list.element"), EnabledStatistics::Chunk)
 }
 
@@ -119,7 +119,7 @@ fn path(dotted: &str) -> ColumnPath {
     ColumnPath::new(dotted.split('.').map(str::to_owned).collect())
 }
 
-/// Writes the next column of a row group: all values in one page; `present` names the rows that have one.
+/// Writes the next column of a row group as one page. `present` holds the definition levels of a nullable column.
 pub(crate) fn write_scalar<T: DataType>(
     group: &mut RowGroup<'_>,
     values: &[T::T],
@@ -134,7 +134,7 @@ pub(crate) fn write_scalar<T: DataType>(
 pub(crate) fn next_column<'a>(
     group: &'a mut RowGroup<'_>,
 ) -> Result<parquet::file::writer::SerializedColumnWriter<'a>> {
-    group.next_column()?.ok_or_else(|| ParquetError::General("BUG: the schema has fewer columns than rows fill".into()))
+    group.next_column()?.ok_or_else(|| ParquetError::General("BUG: the schema has fewer columns than written".into()))
 }
 
 /// Repetition and definition levels of one page of an optional list of optional elements.
@@ -142,7 +142,7 @@ pub(crate) fn next_column<'a>(
 pub(crate) struct Levels {
     /// 0 begins a row, 1 continues its list.
     pub(crate) rep: Vec<i16>,
-    /// 0: no list; 2: null element; 3: value (1 less each where the list, the element, is required).
+    /// 0: null list; 2: null element; 3: value. A required list and a required element each lower the levels by 1.
     pub(crate) def: Vec<i16>,
 }
 
@@ -153,13 +153,13 @@ impl Levels {
         self.def.clear();
     }
 
-    /// A row without a list.
+    /// Appends a row whose list is null.
     pub(crate) fn push_null(&mut self) {
         self.rep.push(0);
         self.def.push(0);
     }
 
-    /// A row with a list of `len ≥ 1` values of definition level `value`; returns where its levels begin.
+    /// Appends a list of `len ≥ 1` elements with definition level `value`; returns the index of its first level.
     pub(crate) fn push_list(&mut self, len: usize, value: i16) -> usize {
         let at = self.rep.len();
         self.rep.resize(at + len, 1);

@@ -1,7 +1,7 @@
-//! What can go wrong with a block.
+//! Errors from reading and writing blocks.
 //!
-//! *Invariants:* bytes that are not what the writer made are [`Error::Corrupt`]; a store that does not answer is
-//! [`Error::Store`]; input the writer cannot take is [`Error::Input`], our caller's mistake.
+//! *Invariants:* malformed bytes give [`Error::Corrupt`]; object store failures give [`Error::Store`]; invalid writer
+//! input, which is a bug in the caller, gives [`Error::Input`].
 //!
 //! *Not here:* retries, quarantine (`store`).
 
@@ -10,41 +10,33 @@ use crate::error::{HasKind, Kind};
 /// A failure to write or read a block.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A file is not what the writer made: path, and what did not fit.
+    /// A file is malformed.
     #[error("read block file {path}: {what}")]
     Corrupt {
-        /// Path of the file in the store.
         path: String,
-        /// What did not fit.
         what: String,
     },
     /// The object store failed.
     #[error("fetch block file {path}: {source}")]
     Store {
-        /// Path of the file in the store.
         path: String,
-        /// The store's own words.
         #[source]
         source: object_store::Error,
     },
-    /// Series out of order, timestamps that do not ascend, options that cannot be.
+    /// The writer received series or timestamps out of order, or invalid options.
     #[error("write block {block}: {what}")]
     Input {
-        /// Name of the block.
         block: String,
-        /// What was wrong.
         what: String,
     },
-    /// The Parquet encoder refused.
+    /// The Parquet encoder failed.
     #[error("encode block {block}")]
     Encode {
-        /// Name of the block.
         block: String,
-        /// The encoder's own words.
         #[source]
         source: parquet::errors::ParquetError,
     },
-    /// Whoever reads does not want that many bytes.
+    /// The caller's admission callback rejected an allocation.
     #[error("{0}")]
     Refused(#[source] crate::error::Error),
 }
@@ -61,5 +53,4 @@ impl HasKind for Error {
     }
 }
 
-/// `Result` of this module.
 pub type Result<T> = std::result::Result<T, Error>;

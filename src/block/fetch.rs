@@ -1,9 +1,9 @@
-//! One Parquet file in the store: its footer kept, its pages fetched as they are wanted.
+//! A Parquet file in the object store: the footer is held in memory and pages are fetched on demand.
 //!
-//! *Invariants:* only the footer, the offset index and the pages that hold wanted rows are fetched; whatever a decoder
-//! makes of broken bytes, a panic included, becomes [`Error::Corrupt`].
+//! *Invariants:* only the footer, the offset index and the pages that hold selected rows are fetched. Every decoder
+//! failure, including a panic, becomes [`Error::Corrupt`].
 //!
-//! *Not here:* caching, counting, retries: the store that is handed in does that.
+//! *Not here:* caching, metrics and retries, which the given object store provides.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,7 +27,7 @@ use super::schema::{VERSION, VERSION_KEY};
 use super::sparse::{self, Sparse};
 use super::{Error, Result};
 
-/// First guess of how many bytes at the end of a file hold footer and page index.
+/// Number of bytes fetched from the end of a file in the first attempt to read the footer and page index.
 const TAIL_BYTES: u64 = 32 << 10;
 
 /// Ranges closer than this are fetched as one: the bytes between cost less than a request.
@@ -36,7 +36,6 @@ const COALESCE_GAP: u64 = 16 << 10;
 /// Rows per record batch.
 const BATCH_ROWS: usize = 1024;
 
-/// An open file.
 pub(crate) struct OpenFile {
     store: Arc<dyn ObjectStore>,
     file: FileRef,
@@ -59,7 +58,7 @@ impl OpenFile {
         }
     }
 
-    /// Opens a file whose bytes are all there.
+    /// Fetches the entire file and parses its footer.
     pub(crate) async fn open_whole(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<(Self, Sparse)> {
         let bytes = fetch(&*store, &file, 0..file.size).await?;
         let metadata = guard(&file, || parse_footer(&bytes, file.size))?.map_err(|e| corrupt(&file, e))?;
@@ -67,18 +66,16 @@ impl OpenFile {
         Ok((Self { store, file, metadata }, whole))
     }
 
-    /// The footer.
     pub(crate) fn footer(&self) -> &ParquetMetaData {
         self.metadata.metadata()
     }
 
-    /// The value of a key of the file's metadata.
+    /// Looks up `key` in the file's key-value metadata.
     pub(crate) fn metadata_value(&self, key: &str) -> Option<&str> {
         let all = self.footer().file_metadata().key_value_metadata()?;
         all.iter().find(|kv| kv.key == key)?.value.as_deref()
     }
 
-    /// Names of the columns.
     pub(crate) fn column_names(&self) -> impl Iterator<Item = &str> {
         self.metadata.schema().fields().iter().map(|f| f.name().as_str())
     }
@@ -88,7 +85,7 @@ impl OpenFile {
         self.footer().row_group(group).num_rows().max(0) as usize
     }
 
-    /// The error that says this file is broken.
+    /// Builds an [`Error::Corrupt`] for this file.
     pub(crate) fn corrupt(&self, what: impl ToString) -> Error {
         corrupt(&self.file, what)
     }
@@ -98,7 +95,7 @@ impl OpenFile {
         self.footer().memory_size()
     }
 
-    /// Adds to `want` the ranges that hold `rows` (ascending) of the columns of a row group.
+    /// Appends to `byte_ranges` the ranges that hold `rows` (ascending) of `columns` in a row group.
     pub(crate) fn ranges(&self, group: usize, columns: &[&str], rows: &Rows, want: &mut Vec<Range<u64>>) -> Result<()> {
         let metadata = self.footer().row_group(group);
         let index = self.footer().page_index_for_row_group(group);
@@ -109,7 +106,7 @@ impl OpenFile {
             }
             let start = chunk.dictionary_page_offset().unwrap_or(chunk.data_page_offset());
             let (Ok(start), Ok(len)) = (u64::try_from(start), u64::try_from(chunk.compressed_size())) else {
-                return Err(self.corrupt(format!("column {root} lies at a negative place")));
+                return Err(self.corrupt(format!("column {root} has a negative offset or size")));
             };
             let end = start.saturating_add(len);
             match (index.offset_index(i), rows) {
@@ -129,7 +126,7 @@ impl OpenFile {
         }
     }
 
-    /// First rows of the pages of a column; empty when the file does not say.
+    /// Returns the first row of each page of a column; empty if the column has no offset index.
     pub(crate) fn page_starts(&self, group: usize, column: &str) -> Vec<i64> {
         let chunks = self.footer().row_group(group).columns();
         let found = chunks.iter().position(|c| c.column_path().parts().first().is_some_and(|p| p == column));
@@ -138,7 +135,7 @@ impl OpenFile {
         pages.into_iter().flatten().map(|page| page.first_row_index).collect()
     }
 
-    /// Fetches ranges, neighbours together.
+    /// Fetches byte ranges, coalescing those that are close together.
     pub(crate) async fn fetch(&self, mut want: Vec<Range<u64>>) -> Result<Sparse> {
         want.sort_unstable_by_key(|r| r.start);
         let mut merged: Vec<Range<u64>> = Vec::new();
@@ -160,7 +157,7 @@ impl OpenFile {
         Ok(Sparse::new(self.file.size, ranges.iter().map(|r| r.start).zip(parts).collect()))
     }
 
-    /// Decodes `rows` of some columns of a row group and hands each batch to `each`, whose error says what is wrong.
+    /// Decodes `rows` of `columns` in a row group and passes each batch to `each`, whose errors count as corruption.
     pub(crate) fn decode(
         &self,
         bytes: &Sparse,
@@ -197,7 +194,7 @@ impl OpenFile {
     }
 }
 
-/// Adds to `want` where the pages that hold `rows` (ascending) lie.
+/// Appends to `byte_ranges` the ranges of the pages that hold `rows` (ascending).
 fn pages_of(pages: &[PageLocation], mut rows: &[u32], want: &mut Vec<Range<u64>>) {
     while let Some(row) = rows.first() {
         let after = pages.partition_point(|page| page.first_row_index <= i64::from(*row));
@@ -206,17 +203,16 @@ fn pages_of(pages: &[PageLocation], mut rows: &[u32], want: &mut Vec<Range<u64>>
             want.push(start..start.saturating_add(page.compressed_page_size.max(0) as u64));
         }
         let next = pages.get(after).map_or(i64::MAX, |page| page.first_row_index);
-        // At least one, whatever the file says of its pages.
+        // Advance by at least one row, even if the offset index is corrupt.
         rows = &rows[rows.partition_point(|row| i64::from(*row) < next).max(1)..];
     }
 }
 
-/// Rows of one row group.
+/// A selection of rows in one row group.
 #[derive(Debug, Clone)]
 pub(crate) enum Rows {
-    /// All of them.
     All,
-    /// These, ascending.
+    /// Row numbers in ascending order.
     Some(Vec<u32>),
 }
 
@@ -228,7 +224,7 @@ impl Rows {
         }
     }
 
-    /// `None` when all rows are wanted.
+    /// Returns `None` if all rows are selected.
     pub(super) fn selection(&self, of: usize) -> Option<RowSelection> {
         let Self::Some(rows) = self else { return None };
         if rows.len() == of {
@@ -271,7 +267,7 @@ fn parse_footer(tail: &Bytes, size: u64) -> std::result::Result<ArrowReaderMetad
         Some(VERSION) => {}
         other => {
             let found = other.unwrap_or("none");
-            return Err(ParquetError::General(format!("block format version is {found}, this reads {VERSION}")));
+            return Err(ParquetError::General(format!("block format version is {found}, expected {VERSION}")));
         }
     }
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
@@ -280,13 +276,13 @@ fn parse_footer(tail: &Bytes, size: u64) -> std::result::Result<ArrowReaderMetad
 
 async fn fetch(store: &dyn ObjectStore, file: &FileRef, range: Range<u64>) -> Result<Bytes> {
     if range.is_empty() {
-        // Stores refuse to fetch nothing.
-        return Err(corrupt(file, "is empty"));
+        // Object stores reject empty ranges.
+        return Err(corrupt(file, "file is empty"));
     }
     let want = range.end - range.start;
     let bytes = store.get_range(&file.path, range).await.map_err(|source| store_error(file, source))?;
     if bytes.len() as u64 != want {
-        return Err(corrupt(file, format!("asked for {want} bytes, got {}", bytes.len())));
+        return Err(corrupt(file, format!("requested {want} bytes, received {}", bytes.len())));
     }
     Ok(bytes)
 }
@@ -299,10 +295,10 @@ fn corrupt(file: &FileRef, what: impl ToString) -> Error {
     Error::Corrupt { path: file.path.to_string(), what: what.to_string() }
 }
 
-/// Runs a decoder of foreign bytes: the `parquet` crate has asserts that broken pages can reach.
+/// Runs a decoder and converts a panic to an error: corrupt pages can trigger assertions in the `parquet` crate.
 fn guard<T>(file: &FileRef, run: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let what = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        corrupt(file, format!("decoder gave up: {}", what.unwrap_or("no reason given")))
+        corrupt(file, format!("decoder panicked: {}", what.unwrap_or("no reason given")))
     })
 }

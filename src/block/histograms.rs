@@ -1,6 +1,6 @@
-//! Native histograms: a row per series and slice, a list of structs.
+//! The histograms file: one row per series and slice, holding a list of structs.
 //!
-//! *Invariants:* every field of [`Histogram`] comes back bit for bit.
+//! *Invariants:* every field of [`Histogram`] round-trips bit for bit.
 //!
 //! *Not here:* timestamps (`timelines`), floats (`samples`).
 
@@ -21,12 +21,12 @@ use super::schema::{Kind, file_schema, histogram_fields, span_fields, timestamp}
 use super::slices::SliceRows;
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Rows of one row group, collected.
+/// Buffered rows of one row group.
 #[derive(Default)]
 pub(crate) struct HistogramRows {
     pub(crate) rows: SliceRows,
     histograms: Vec<Arc<Histogram>>,
-    /// Start timestamps of rows that have any (0: none), back to back.
+    /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
     created: Vec<i64>,
     has_created: Vec<bool>,
 }
@@ -73,7 +73,7 @@ impl HistogramRows {
     }
 }
 
-/// A list column over `values` with rows of these lengths.
+/// Builds a list column over `values` with the given row lengths.
 fn list_of(
     name: &str,
     values: ArrayRef,
@@ -123,18 +123,18 @@ fn spans(histograms: &[Arc<Histogram>], of: fn(&Histogram) -> &Vec<Span>) -> Res
     list_of("element", Arc::new(values), histograms.iter().map(|h| of(h).len()), None)
 }
 
-/// The histogram lists of a batch, row by row; the error says what is wrong.
+/// Decodes the histograms of a batch, one list per row.
 pub(crate) fn decode(batch: &RecordBatch) -> std::result::Result<Vec<Vec<Arc<Histogram>>>, String> {
-    let lists = batch.column_by_name("histogram").and_then(|c| c.as_list_opt::<i32>()).ok_or("no list histogram")?;
+    let lists = batch.column_by_name("histogram").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column histogram")?;
     let reader = StructReader::new(lists.values().as_struct_opt().ok_or("column histogram has no structs")?)?;
     let offsets = lists.value_offsets();
     let rows = offsets.windows(2).map(|w| (w[0] as usize..w[1] as usize).map(|i| reader.histogram(i)).collect());
     rows.collect()
 }
 
-/// The start timestamps of a batch, row by row (0: none); empty where a row has none.
+/// Decodes the start timestamps of a batch, one list per row. 0 marks a sample without one; a row without any is empty.
 pub(crate) fn decode_created(batch: &RecordBatch) -> std::result::Result<Vec<Vec<i64>>, String> {
-    let lists = batch.column_by_name("created").and_then(|c| c.as_list_opt::<i32>()).ok_or("no list created")?;
+    let lists = batch.column_by_name("created").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column created")?;
     let values =
         lists.values().as_primitive_opt::<TimestampMillisecondType>().ok_or("column created has no timestamps")?;
     let offsets = lists.value_offsets();
@@ -156,9 +156,9 @@ impl<'a> StructReader<'a> {
     fn new(of: &'a StructArray) -> std::result::Result<Self, String> {
         let column = |name: &str| {
             let found = of.column_by_name(name).filter(|c| c.null_count() == 0);
-            found.ok_or_else(|| format!("histogram has no field {name}, or nulls in it"))
+            found.ok_or_else(|| format!("histogram field {name} is missing or contains nulls"))
         };
-        let wrong = |name: &str| format!("histogram field {name} has another type");
+        let wrong = |name: &str| format!("histogram field {name} has the wrong type");
         let double = |name: &str| {
             let found = column(name)?.as_primitive_opt::<Float64Type>().ok_or_else(|| wrong(name))?;
             Ok::<_, String>(&**found.values())
@@ -182,12 +182,12 @@ impl<'a> StructReader<'a> {
     fn histogram(&self, i: usize) -> std::result::Result<Arc<Histogram>, String> {
         let floats = |l: &ListArray| {
             let values = l.value(i);
-            values.as_primitive_opt::<Float64Type>().map(|v| v.values().to_vec()).ok_or("buckets are no doubles")
+            values.as_primitive_opt::<Float64Type>().map(|v| v.values().to_vec()).ok_or("buckets are not doubles")
         };
         let spans = |l: &ListArray| -> std::result::Result<Vec<Span>, &'static str> {
             let values = l.value(i);
-            let fields = values.as_struct_opt().ok_or("spans are no structs")?;
-            let column = |n: usize| fields.column(n).as_primitive_opt::<Int32Type>().ok_or("spans are no integers");
+            let fields = values.as_struct_opt().ok_or("spans are not structs")?;
+            let column = |n: usize| fields.column(n).as_primitive_opt::<Int32Type>().ok_or("spans are not integers");
             let pairs = column(0)?.values().iter().zip(column(1)?.values());
             Ok(pairs.map(|(offset, length)| Span { offset: *offset, length: *length as u32 }).collect())
         };
@@ -205,7 +205,7 @@ impl<'a> StructReader<'a> {
             negative: floats(self.counts[1])?,
             custom_values: floats(self.counts[2])?,
         };
-        // Whoever evaluates it walks its spans and buckets together.
+        // The query engine iterates over spans and buckets together, so they must be consistent.
         histogram.validate()?;
         Ok(Arc::new(histogram))
     }

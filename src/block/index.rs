@@ -1,6 +1,6 @@
-//! The series of a block in memory: labels as symbols, found by matchers.
+//! In-memory index of a block's series, with interned labels and lookup by matchers.
 //!
-//! *Invariants:* rows are in block order, so each metric is one run of rows; pairs of a row ascend by label name.
+//! *Invariants:* rows are in block order, so each metric is one run of rows; a row's labels are sorted by name.
 //!
 //! *Not here:* the file (`series`), samples.
 
@@ -14,7 +14,7 @@ use super::series::SeriesBatch;
 use crate::model::labels::{push_canonical, series_hash};
 use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
 
-/// Strings, each once.
+/// A table of interned strings.
 #[derive(Default)]
 struct Symbols {
     text: String,
@@ -63,18 +63,18 @@ fn hash(text: &str) -> u64 {
 #[derive(Default)]
 pub(crate) struct SeriesIndex {
     symbols: Symbols,
-    /// `(name, value)` of all rows, back to back.
+    /// The `(name, value)` symbols of all rows, concatenated.
     pairs: Vec<(u32, u32)>,
     /// End of each row in `pairs`.
     ends: Vec<u32>,
     hashes: Vec<u64>,
     times: Vec<(i64, i64)>,
-    /// First row of each run of one metric, and the metric (`""`: none).
+    /// The first row and the metric name of each run; `None` for series without a name.
     runs: Vec<(u32, Option<u32>)>,
 }
 
 impl SeriesIndex {
-    /// Adds the rows of a batch; the error says what is wrong with them. Hashes that are not stored follow from `tenant`.
+    /// Validates and appends the rows of a batch. Hashes that are not stored are computed from `tenant`.
     pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, rows: usize, tenant: Option<&str>) -> Result<(), String> {
         for i in 0..rows {
             let (hash, min_ts, max_ts) = batch.scalars(i);
@@ -92,7 +92,7 @@ impl SeriesIndex {
             self.ends.push(u32::try_from(self.pairs.len()).map_err(|_| "more than 2^32 labels")?);
             let row = self.ends.len() as u32 - 1;
             let derived = || tenant.map(|tenant| series_hash(tenant, &self.canonical(row)));
-            self.hashes.push(hash.or_else(derived).ok_or("neither series_hash nor a tenant to derive it from")?);
+            self.hashes.push(hash.or_else(derived).ok_or("file has neither series_hash nor a tenant name")?);
             self.times.push((min_ts, max_ts));
             self.extend_runs();
         }
@@ -103,7 +103,7 @@ impl SeriesIndex {
         let row = &self.pairs[from..];
         let empty = row.iter().any(|(n, v)| self.symbols.get(*n).is_empty() || self.symbols.get(*v).is_empty());
         if empty || row.windows(2).any(|w| w[0].0 == w[1].0) {
-            return Err(format!("labels of series {} are empty or double", self.ends.len()));
+            return Err(format!("series {} has an empty or duplicate label", self.ends.len()));
         }
         Ok(())
     }
@@ -116,17 +116,14 @@ impl SeriesIndex {
         }
     }
 
-    /// Number of series.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Hash of a series.
     pub(crate) fn hash(&self, row: u32) -> u64 {
         self.hashes[row as usize]
     }
 
-    /// The labels of a series.
     pub(crate) fn labels(&self, row: u32) -> Labels {
         Labels::from_canonical(&self.canonical(row)).unwrap_or_else(|| unreachable!("BUG: rows are checked when read"))
     }
@@ -139,7 +136,7 @@ impl SeriesIndex {
         text
     }
 
-    /// The series that fulfil all matchers and may have a sample in `range`, ascending.
+    /// Returns, in ascending order, the rows that match all matchers and may have a sample in `range`.
     pub(crate) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
         let mut out = Vec::new();
         self.for_matching(matchers, |row| {
@@ -151,7 +148,7 @@ impl SeriesIndex {
         out
     }
 
-    /// Names of labels of the series that fulfil all matchers and may have a sample in `range`.
+    /// Returns the label names of the series that match all matchers and may have a sample in `range`.
     pub(crate) fn label_names<'a>(
         &'a self,
         matchers: &[Matcher],
@@ -166,7 +163,7 @@ impl SeriesIndex {
         self.names_of(seen)
     }
 
-    /// Values of label `name` of the series that fulfil all matchers and may have a sample in `range`.
+    /// Returns the values of label `name` in the series that match all matchers and may have a sample in `range`.
     pub(crate) fn label_values<'a>(
         &'a self,
         name: &str,
@@ -185,12 +182,12 @@ impl SeriesIndex {
         self.names_of(seen)
     }
 
-    /// The texts of the symbols that were seen, in no order.
+    /// Resolves the symbols marked in `seen`, in unspecified order.
     fn names_of(&self, seen: Vec<bool>) -> impl Iterator<Item = &str> {
         (0u32..).zip(seen).filter(|(_, seen)| *seen).map(|(symbol, _)| self.symbols.get(symbol))
     }
 
-    /// Heap bytes of the label set of a row once it is made.
+    /// Heap bytes that a row's label set occupies once materialised.
     pub(crate) fn label_bytes(&self, row: u32) -> usize {
         let text = |symbol: u32| self.symbols.get(symbol).len() + 2;
         16 + self.row(row).iter().map(|(name, value)| text(*name) + text(*value)).sum::<usize>()
@@ -235,7 +232,6 @@ impl SeriesIndex {
         self.row(row).iter().find(|(n, _)| Some(*n) == name).map(|(_, v)| *v)
     }
 
-    /// Heap bytes held.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.symbols.heap_bytes()
             + 8 * (self.pairs.capacity() + self.hashes.capacity())
@@ -245,12 +241,12 @@ impl SeriesIndex {
     }
 }
 
-/// A matcher that looks at each distinct value once.
+/// A matcher that evaluates each distinct label value only once.
 struct Test<'a> {
     matcher: &'a Matcher,
     name: u32,
     absent: bool,
-    /// By symbol: not asked yet, no, yes.
+    /// Result per symbol: 0 = not evaluated, 1 = no match, 2 = match.
     known: Vec<u8>,
 }
 

@@ -1,7 +1,7 @@
-//! Rows of a page of lists: Parquet's repetition and definition levels, read as runs.
+//! Decodes the repetition and definition levels of a Parquet list page into rows.
 //!
-//! *Invariants:* a row is a null list or a list of at least one element; nothing is allocated but a range for each run of
-//! null elements, which takes bytes of the page.
+//! *Invariants:* a row is a null list or a non-empty list. The only allocation is one range per run of null elements,
+//! so the page size bounds memory use.
 //!
 //! *Not here:* the values (`delta`, `pages`).
 //!
@@ -9,11 +9,11 @@
 
 use std::ops::Range;
 
-/// What definition levels mean. The level of an empty list, which is never written, is one less than that of the lowest
-/// kind of element.
+/// The meaning of each definition level. An empty list, which is never written, would be one below the lowest element
+/// level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shape {
-    /// Bits of a level.
+    /// Bit width of a level.
     width: usize,
     null_list: Option<u8>,
     null_element: Option<u8>,
@@ -27,14 +27,14 @@ impl Shape {
     pub(super) const REQUIRED: Self = Self { width: 1, null_list: None, null_element: None, value: 1 };
 }
 
-/// Levels that follow each other, in runs.
+/// Reads a sequence of levels as runs of equal values.
 struct Runs<'a> {
     bytes: &'a [u8],
     width: usize,
     level: u8,
-    /// How often `level` still comes.
+    /// Remaining repetitions of `level`.
     left: usize,
-    /// Packed levels, of which this many are left.
+    /// The current bit-packed run, of which `packed_left` levels remain.
     packed: &'a [u8],
     packed_at: usize,
     packed_left: usize,
@@ -45,7 +45,7 @@ impl<'a> Runs<'a> {
         Self { bytes, width, level: 0, left: 0, packed: &[], packed_at: 0, packed_left: 0 }
     }
 
-    /// The next level and how often it comes at least.
+    /// Returns the next level and a lower bound on the length of its run.
     fn peek(&mut self) -> Result<(u8, usize), String> {
         while self.left == 0 {
             if self.packed_left > 0 {
@@ -67,7 +67,7 @@ impl<'a> Runs<'a> {
         loop {
             let byte = self.byte()?;
             if shift > 28 {
-                return Err("a run of levels with too long a header".into());
+                return Err("level run header is too long".into());
             }
             header |= u64::from(byte & 0x7f) << shift;
             shift += 7;
@@ -81,14 +81,14 @@ impl<'a> Runs<'a> {
             return Ok(());
         }
         // Groups of eight levels; widths of 1 and 2 never straddle bytes.
-        let packed = self.bytes.split_at_checked(count * self.width).ok_or("levels are cut")?;
+        let packed = self.bytes.split_at_checked(count * self.width).ok_or("truncated levels")?;
         (self.packed, self.bytes) = packed;
         (self.packed_at, self.packed_left) = (0, 8 * count);
         Ok(())
     }
 
     fn byte(&mut self) -> Result<u8, String> {
-        let (byte, rest) = self.bytes.split_first().ok_or("levels are cut")?;
+        let (byte, rest) = self.bytes.split_first().ok_or("truncated levels")?;
         self.bytes = rest;
         Ok(*byte)
     }
@@ -97,30 +97,28 @@ impl<'a> Runs<'a> {
 /// A row of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Row {
-    /// No list.
     Null,
-    /// A list.
     List {
-        /// Its elements, null ones included.
+        /// Number of elements, including nulls.
         len: usize,
-        /// Elements that are not null.
+        /// Number of non-null elements.
         values: usize,
     },
 }
 
-/// The rows of a page, one by one.
+/// A cursor over the rows of a page.
 pub(super) struct ListRows<'a> {
     shape: Shape,
     rep: Runs<'a>,
     def: Runs<'a>,
-    /// Levels that follow.
+    /// Number of unread levels.
     left: usize,
-    /// Which elements of the row read last are null; ascending.
+    /// Ascending ranges of the null elements in the last row read.
     pub(super) nulls: Vec<Range<usize>>,
 }
 
 impl<'a> ListRows<'a> {
-    /// The rows of a page with `levels` levels, which stand at the front of `page`; the rest are its values.
+    /// Splits `page` into a cursor over its `levels` levels and the value bytes that follow them.
     pub(super) fn new(page: &'a [u8], levels: usize, shape: Shape) -> Result<(Self, &'a [u8]), String> {
         let (rep, page) = sized(page)?;
         let (def, values) = sized(page)?;
@@ -128,11 +126,10 @@ impl<'a> ListRows<'a> {
         Ok((Self { shape, rep, def, left: levels, nulls: Vec::new() }, values))
     }
 
-    /// The next row.
     pub(super) fn next(&mut self) -> Result<Row, String> {
         self.nulls.clear();
         if self.left == 0 {
-            return Err("a page has fewer rows than its index says".into());
+            return Err("a page has fewer rows than the offset index declares".into());
         }
         if self.rep.peek()?.0 != 0 {
             return Err("a page begins within a row".into());
@@ -145,7 +142,7 @@ impl<'a> ListRows<'a> {
             self.left -= 1;
             return match self.left == 0 || self.rep.peek()?.0 == 0 {
                 true => Ok(Row::Null),
-                false => Err("a null list goes on".into()),
+                false => Err("a null list has elements".into()),
             };
         }
         loop {
@@ -159,7 +156,7 @@ impl<'a> ListRows<'a> {
                 } else if Some(level) == self.shape.null_element {
                     self.push_nulls(len..len + n);
                 } else {
-                    return Err(format!("definition level {level} within a list"));
+                    return Err(format!("invalid definition level {level} within a list"));
                 }
                 self.def.left -= n;
                 len += n;
@@ -172,7 +169,7 @@ impl<'a> ListRows<'a> {
             match self.rep.peek()? {
                 (0, _) => break,
                 (1, n) => run = n.min(self.left),
-                (other, _) => return Err(format!("repetition level {other}")),
+                (other, _) => return Err(format!("invalid repetition level {other}")),
             }
         }
         Ok(Row::List { len, values })
@@ -186,10 +183,10 @@ impl<'a> ListRows<'a> {
     }
 }
 
-/// What stands behind four bytes of length, and what follows.
+/// Splits off a field with a four-byte length prefix; returns the field and the remainder.
 fn sized(bytes: &[u8]) -> Result<(&[u8], &[u8]), String> {
-    let (len, rest) = bytes.split_first_chunk().ok_or("levels are cut")?;
-    rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(|| "levels are cut".into())
+    let (len, rest) = bytes.split_first_chunk().ok_or("truncated levels")?;
+    rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(|| "truncated levels".into())
 }
 
 #[cfg(test)]
@@ -208,7 +205,7 @@ mod tests {
         // 0 1 1 | 0 | 0 1, as two packed groups; 3 2 3 | 0 | run of two 3.
         let rep = [0b11, 0b0010_0110];
         let def = [0b11, 0b0011_1011, 2 << 1, 3];
-        // The packed group of definition levels is 3 2 3 0 and padding: cut to the levels there are.
+        // The packed group of definition levels is 3 2 3 0 plus padding; the level count limits how much is read.
         let bytes = page(&rep, &[0b11, 0b0011_1011, 0b1111, def[2], def[3]]);
         let (mut rows, values) = ListRows::new(&bytes, 6, Shape::OPTIONAL).unwrap();
         assert_eq!(rows.next(), Ok(Row::List { len: 3, values: 2 }));
@@ -225,7 +222,7 @@ mod tests {
         let first = |rep: &[u8], def: &[u8]| ListRows::new(&page(rep, def), 8, Shape::OPTIONAL).unwrap().0.next();
         assert!(first(&[16, 1], &[16, 3]).is_err(), "a page that begins within a row");
         assert!(first(&[2, 0, 14, 1], &[16, 1]).is_err(), "an empty list");
-        assert!(first(&[2, 0, 14, 1], &[2, 0, 14, 3]).is_err(), "a null list that goes on");
+        assert!(first(&[2, 0, 14, 1], &[2, 0, 14, 3]).is_err(), "a null list with elements");
         assert!(first(&[2, 0, 14, 1], &[2, 3]).is_err(), "too few levels");
         assert_eq!(first(&[2, 0, 14, 1], &[16, 3]), Ok(Row::List { len: 8, values: 8 }));
     }

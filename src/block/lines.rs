@@ -1,8 +1,8 @@
-//! Timelines as an answer needs them: which of their timestamps are looked at.
+//! Reads timelines and reduces them to the timestamps that a query needs.
 //!
-//! *Invariants:* each is read once, whatever the number of series that share it.
+//! *Invariants:* each timeline is read once, however many series share it.
 //!
-//! *Not here:* writing them (`timelines`), the values that belong to them (`select`).
+//! *Not here:* writing timelines (`timelines`), reading the corresponding values (`select`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use super::pages::{ListColumn, Lists};
 use super::reader::{BlockReader, no_timelines};
 use crate::model::Sight;
 
-/// Timelines by their ids.
+/// Timeline views by timeline id.
 pub(super) type Lines = HashMap<u32, Line>;
 
-/// What is looked at of a timeline.
+/// The part of a timeline that a query reads.
 pub(super) struct Line {
-    /// Number of timestamps, all of them.
+    /// Number of timestamps in the full timeline.
     pub(super) len: usize,
-    /// Positions of those that are looked at, ascending.
+    /// Ascending index ranges of the selected timestamps.
     pub(super) runs: Vec<Range<usize>>,
-    /// These.
+    /// The timestamps within `runs`.
     pub(super) timestamps: Arc<Vec<i64>>,
 }
 
@@ -43,14 +43,13 @@ impl Line {
         Self { len, runs, timestamps: Arc::new(timestamps) }
     }
 
-    /// Heap bytes held.
     pub(super) fn heap_bytes(&self) -> usize {
         8 * self.timestamps.capacity() + size_of::<Range<usize>>() * self.runs.capacity() + 64
     }
 }
 
 impl BlockReader {
-    /// The timelines with these ids, which rows of `of` refer to.
+    /// Reads the timelines with the given ids, which the rows of `referrer` refer to.
     pub(super) async fn read_lines(&self, of: &OpenFile, mut ids: Vec<u32>, sight: &Sight) -> Result<Lines> {
         ids.sort_unstable();
         ids.dedup();
@@ -58,7 +57,7 @@ impl BlockReader {
         let Some(last) = ids.last().copied() else { return Ok(out) };
         let file = self.timelines.as_ref().ok_or_else(|| no_timelines(of))?;
         if file.footer().num_row_groups() == 0 || last as usize >= file.rows(0) {
-            return Err(of.corrupt(format!("a row refers to timeline {last}, which is not there")));
+            return Err(of.corrupt(format!("a row refers to missing timeline {last}")));
         }
         let mut want = Vec::new();
         file.ranges(0, &["ts"], &Rows::Some(ids.clone()), &mut want)?;
@@ -68,11 +67,12 @@ impl BlockReader {
             column.read(&bytes, &ids, |i, mut row| {
                 let timestamps = row.integers()?;
                 if !timestamps.is_sorted_by(|a, b| a < b) {
-                    return Err("timestamps of a timeline do not ascend".into());
+                    return Err("timestamps of a timeline are not strictly ascending".into());
                 }
                 let line = Line::new(timestamps, sight);
-                // Timestamps at equal distances take no room in a file. What is not looked at is gone already.
-                left = left.checked_sub(line.timestamps.len()).ok_or("more timestamps than are read at once")?;
+                // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
+                // already been dropped.
+                left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;
                 out.insert(ids[i], line);
                 Ok(())
             })

@@ -1,6 +1,17 @@
-//! Blocks: the Parquet files of one flush, written and read.
+//! Reads and writes blocks: the Parquet files of one flush or compaction.
 //!
-//! *Invariants:* equal input gives equal bytes; what was pushed comes back bit for bit; bytes that no writer made give
+//! *Terms:*
+//! - *timeline*: a list of timestamps, stored once and shared by the series of a scrape target.
+//! - *slice*: an aligned span of time; a row holds one series' samples in one slice.
+//! - *block order*: the sort order of series, defined in [`order`].
+//! - *promoted label*: a label stored in its own column.
+//!
+//! *Flow:*
+//! 1. [`BlockWriter`] encodes series, pushed in block order, into one file per [`Kind`].
+//! 2. [`BlockReader`] loads the series index and fetches only the pages that a selector needs.
+//! 3. [`PackedSeries`] decodes those pages when the query consumes the series.
+//!
+//! *Invariants:* equal input gives equal bytes; samples round-trip bit for bit; malformed bytes give
 //! [`Error::Corrupt`], never a panic. The layout is in [`format`](mod@format).
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).

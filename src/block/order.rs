@@ -1,4 +1,4 @@
-//! The order of series in a block: what is asked together lies together.
+//! The sort order of series in a block, chosen so that series queried together are adjacent.
 //!
 //! *Invariants:* a total order in which only equal label sets are equal: metric, cluster, namespace, job, pod, instance,
 //! the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are neighbours.
@@ -12,18 +12,17 @@ use crate::model::{Labels, METRIC_NAME};
 /// Labels compared before all others, most significant first.
 const LEADING: [&str; 6] = [METRIC_NAME, "cluster", "namespace", "job", "pod", "instance"];
 
-/// A label set prepared for comparing; for sorting many series make one key per series.
+/// A precomputed sort key for a label set. When sorting many series, build one key per series.
 #[derive(Debug, Clone)]
 pub struct Key<'a> {
     leading: [&'a str; LEADING.len()],
     labels: &'a Labels,
     le: &'a str,
-    /// `le` as a number; infinite also where it is none, the text then decides.
+    /// `le` as a number, or infinity if it is not numeric; the text breaks ties.
     bound: f64,
 }
 
 impl<'a> Key<'a> {
-    /// The key of a label set.
     pub fn new(labels: &'a Labels) -> Self {
         let mut key = Self { leading: [""; LEADING.len()], labels, le: "", bound: f64::NEG_INFINITY };
         for (name, value) in labels.iter() {

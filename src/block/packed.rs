@@ -1,8 +1,8 @@
-//! Samples of an answer as they were fetched, decoded a page or two at a time when they are taken.
+//! Fetched samples, which stay encoded until they are consumed and are then decoded a page or two at a time.
 //!
-//! *Invariants:* a batch of neighbouring series is decoded when the first of them is taken and dropped with the last, so
-//! that taking series in block order holds one batch, and taking all of them once more, afterwards, too. Batches begin
-//! where pages begin as far as that is possible.
+//! *Invariants:* a batch of adjacent series is decoded when its first series is consumed and dropped after its last. A
+//! pass in block order therefore holds one batch at a time, as does a second pass afterwards. Batches start at page
+//! boundaries where possible.
 //!
 //! *Not here:* fetching (`select`), Parquet (`fetch`).
 
@@ -20,13 +20,12 @@ use super::select::{Part, Plan};
 use super::sparse::Sparse;
 use crate::model::{Columns, Labels, TimeRange};
 
-/// Series of a batch, at least, if pages are smaller; a decoder takes longer to set up than to decode a small page.
+/// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
 const FEWEST: usize = 16;
 
-/// Series of a batch, at most.
 const MOST: usize = 64;
 
-/// What an answer needs of one file.
+/// The pages and timelines that a selection needs from one file.
 pub(crate) struct PackedFile {
     pub(crate) rows: Arc<RowsFile>,
     pub(crate) plans: Vec<Plan>,
@@ -45,43 +44,40 @@ impl PackedFile {
     }
 }
 
-/// The series of one answer of one block.
+/// The encoded samples of the series selected from one block.
 pub(crate) struct Packed {
     files: Vec<PackedFile>,
     range: TimeRange,
-    /// Number of series asked for.
+    /// Number of selected series.
     wanted: usize,
-    /// Positions at which batches begin; ascending, the first is 0.
+    /// Index of the first series of each batch, ascending from 0.
     batches: Vec<usize>,
     /// Bytes of the largest batch once it is decoded.
     largest_batch: usize,
-    /// Each batch has a lock of its own: who needs it waits until it is decoded, others go on.
+    /// Each batch has its own lock, so decoding blocks only the readers of that batch.
     open: Mutex<HashMap<usize, Arc<Mutex<Option<Batch>>>>>,
-    /// Empty, with room: a query over many series allocates for the first batch only.
+    /// Empty buffers for reuse, so that a query over many series allocates only for its first batch.
     spare: Mutex<Vec<Decoded>>,
 }
 
-/// Samples of a series. Those of floats have timestamps only where they came from, so that they are copied once.
+/// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Decoded {
-    /// Samples, without timestamps if there are `lines`.
+    /// The samples; timestamps are omitted unless `timelines` is empty.
     pub(crate) columns: Columns,
-    /// Timestamps of one row after another.
+    /// The timestamps of each row, in time order.
     pub(crate) lines: SmallVec<[Arc<Vec<i64>>; 1]>,
 }
 
 impl Decoded {
-    /// Number of samples.
     pub(crate) fn len(&self) -> usize {
         self.columns.values.len()
     }
 
-    /// Whether there are none.
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The last timestamp.
     pub(crate) fn last(&self) -> Option<i64> {
         let of_lines = || self.lines.iter().rev().find_map(|line| line.last());
         self.columns.timestamps.last().or_else(of_lines).copied()
@@ -94,7 +90,7 @@ impl Decoded {
         out.append(&self.columns);
     }
 
-    /// As [`Decoded::append_to`], without copying floats where `out` is empty: the two change their room.
+    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying floats if `out` is empty.
     fn move_to(&mut self, out: &mut Columns) {
         if out.is_empty() && self.columns.histograms.is_empty() {
             std::mem::swap(&mut out.values, &mut self.columns.values);
@@ -109,11 +105,10 @@ impl Decoded {
     }
 }
 
-/// A decoded batch.
 struct Batch {
-    /// `None` once they are taken.
+    /// An entry becomes `None` once it is consumed.
     series: Vec<Option<Decoded>>,
-    /// How many of them, of those with samples, were not taken yet.
+    /// Number of non-empty series not yet consumed.
     left: usize,
 }
 
@@ -126,7 +121,7 @@ impl Packed {
         packed
     }
 
-    /// Which batch a series belongs to.
+    /// Returns the index of the batch that holds series `at`.
     fn batch_of(&self, at: usize) -> usize {
         self.batches.partition_point(|start| *start <= at) - 1
     }
@@ -168,12 +163,12 @@ impl Packed {
                 empty.insert(Batch { series: series.into_iter().map(Some).collect(), left })
             }
         };
-        // A batch without any samples stays: it is small, and is not decoded for each of its series.
+        // A batch without samples is never dropped: it is small, and would otherwise be decoded once per series.
         if batch.series[at - first].as_ref().is_some_and(Decoded::is_empty) {
             return Ok(());
         }
         let Some(mut samples) = batch.series[at - first].take() else {
-            // Two readers within one batch: who comes second decodes for itself.
+            // Another reader already consumed this series from the batch, so decode it separately.
             self.decode(at..at + 1)?.iter().for_each(|samples| samples.append_to(out));
             return Ok(());
         };
@@ -209,7 +204,7 @@ impl Packed {
         Ok(found)
     }
 
-    /// `n` times nothing, with room as far as there is any.
+    /// Returns `n` empty buffers, reusing spare ones where available.
     fn recycled(&self, n: usize) -> Vec<Decoded> {
         let mut spare = self.spare.lock();
         let kept = spare.len().saturating_sub(n);
@@ -225,7 +220,8 @@ impl Packed {
     }
 }
 
-/// Where batches begin: where a page of the first row group with hits there does, if the batch before is large enough.
+/// Computes batch starts. A batch ends when it is full or, once large enough, at a page boundary of the first row group
+/// that holds its series.
 fn batches(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last) = (0, None);
@@ -245,18 +241,17 @@ fn batches(files: &[PackedFile]) -> Vec<usize> {
 /// A series whose samples are still packed; its clones yield the same samples.
 #[derive(Clone)]
 pub struct PackedSeries {
-    /// Its labels.
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    /// Bounds of its timestamps.
+    /// A time range that contains all of the series' samples.
     pub span: TimeRange,
     packed: Arc<Packed>,
     at: usize,
 }
 
 impl PackedSeries {
-    /// The series of an answer that may have samples; `identity` gives labels and hash by position.
+    /// Returns the selected series that may have samples; `identity` maps a series index to its labels and hash.
     pub(crate) fn all(packed: Packed, identity: impl Fn(usize) -> (Labels, u64)) -> Vec<Self> {
         let spans = packed.spans();
         let packed = Arc::new(packed);
@@ -268,36 +263,36 @@ impl PackedSeries {
         series.collect()
     }
 
-    /// Decodes its samples, and those of its neighbours for when they are asked.
+    /// Decodes the samples. The rest of the batch is decoded too, and cached until it is consumed.
     pub fn samples(self) -> Result<Columns> {
         let mut out = Columns::default();
         self.append_to(&mut out)?;
         Ok(out)
     }
 
-    /// As [`PackedSeries::samples`], behind what is in `out`, which is earlier.
+    /// Like [`PackedSeries::samples`], but appends to `out`, whose samples must be earlier.
     pub fn append_to(self, out: &mut Columns) -> Result<()> {
         self.packed.take(self.at, out)
     }
 
-    /// The number of its batch within the answer: series of one batch are decoded together.
+    /// Returns the index of this series' batch; the series of a batch are decoded together.
     pub fn batch(&self) -> usize {
         self.packed.batch_of(self.at)
     }
 
-    /// Batches that are decoded and not taken to their end.
+    /// Number of batches that are decoded but not fully consumed.
     #[cfg(test)]
     pub(crate) fn open_batches(&self) -> usize {
         self.packed.open.lock().len()
     }
 
-    /// Heap bytes that all series of the answer hold together while they are taken in block order.
+    /// Heap bytes shared by all series of the selection when they are consumed in block order.
     pub fn shared_bytes(&self) -> usize {
         self.packed.heap_bytes()
     }
 }
 
-/// Floats and histograms of one series, together in order of time.
+/// Merges the floats and histograms of one series in time order.
 fn merge(floats: Columns, histograms: Columns) -> Columns {
     if floats.is_empty() {
         return histograms;

@@ -1,12 +1,12 @@
-//! Pages of lists of numbers: their rows, decoded straight into whatever takes them.
+//! Decodes pages of numeric lists directly into the caller's buffers.
 //!
-//! *Invariants:* a page is read only if it is of the form our writer gives it (data page of version 1, zstd, levels as
-//! runs), anything else is refused; memory is that of one uncompressed page, whatever the page claims to hold.
+//! *Invariants:* only pages in our writer's format are accepted (version 1 data page, zstd, RLE levels). Memory use is
+//! one uncompressed page, regardless of the counts that the page declares.
 //!
-//! *Not here:* which rows are wanted (`select`), all other columns, which the `parquet` crate decodes (`fetch`).
+//! *Not here:* row selection (`select`); all other columns, which the `parquet` crate decodes (`fetch`).
 //!
-//! Rows are most of the work of a query over blocks. Assembled into arrow's lists by the `parquet` crate they took three times the
-//! time: a codec for every call, levels and offsets for every element, and two copies of each value.
+//! Decoding rows dominates queries over blocks. Building Arrow lists with the `parquet` crate is three times slower: it
+//! creates a codec per call, levels and offsets per element, and two copies of each value.
 
 use std::cell::RefCell;
 
@@ -21,15 +21,15 @@ use super::levels::{ListRows, Row, Shape};
 use super::sparse::Sparse;
 use super::thrift::PageHeader;
 
-/// Encodings by their number in the format.
+/// Encoding ids from the Parquet specification.
 const PLAIN: u64 = 0;
 const RLE: u64 = 3;
 const DELTA_BINARY_PACKED: u64 = 5;
 
-/// Largest uncompressed page whose memory a thread keeps for the next one.
+/// Maximum size of the page buffer that a thread retains for reuse.
 const KEPT_BYTES: usize = 4 << 20;
 
-/// What a thread needs to uncompress pages again and again.
+/// Reusable per-thread state for decompressing pages.
 #[derive(Default)]
 struct Scratch {
     page: Vec<u8>,
@@ -37,23 +37,22 @@ struct Scratch {
 }
 
 thread_local! {
-    // Making a decompressor costs as much as uncompressing a small page.
+    // Creating a decompressor costs as much as decompressing a small page.
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// A column of lists.
+/// The list columns that this module decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lists {
-    /// `value_i`: decimals.
+    /// The `value_i` column.
     Decimals,
-    /// `value_f`.
+    /// The `value_f` column.
     Doubles,
-    /// `ts`.
+    /// The `ts` column.
     Timestamps,
 }
 
 impl Lists {
-    /// Which column has this name, if one does.
     pub(super) fn named(name: &str) -> Option<Self> {
         [Self::Decimals, Self::Doubles, Self::Timestamps].into_iter().find(|lists| lists.name() == name)
     }
@@ -75,13 +74,13 @@ impl Lists {
     }
 }
 
-/// The values of one row that are not read yet.
+/// A cursor over the values of one row.
 pub(super) struct RowValues<'a, 'p> {
     values: &'a mut Values<'p>,
     left: usize,
-    /// Number of elements, null ones included.
+    /// Number of elements, including nulls.
     pub(super) len: usize,
-    /// Which elements are null; ascending ranges.
+    /// Ascending ranges of null elements.
     pub(super) nulls: &'a [std::ops::Range<usize>],
 }
 
@@ -92,7 +91,7 @@ enum Values<'p> {
 }
 
 impl RowValues<'_, '_> {
-    /// Passes over `n` values that are not null.
+    /// Skips `n` non-null values.
     pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
         self.count(n)?;
         match self.values {
@@ -101,12 +100,11 @@ impl RowValues<'_, '_> {
         }
     }
 
-    /// Passes over all values that are left.
     pub(super) fn skip_rest(&mut self) -> Result<(), String> {
         self.skip(self.left)
     }
 
-    /// Appends the next `n` values that are not null to `out`; `convert` makes values of integers.
+    /// Appends the next `n` non-null values to `out`, mapping integers through `convert`.
     pub(super) fn take(&mut self, n: usize, out: &mut Vec<f64>, convert: impl Fn(i64) -> f64) -> Result<(), String> {
         self.count(n)?;
         match self.values {
@@ -119,9 +117,9 @@ impl RowValues<'_, '_> {
         }
     }
 
-    /// All values, which are integers and none of which is null.
+    /// Returns the remaining values, which must be non-null integers.
     pub(super) fn integers(&mut self) -> Result<Vec<i64>, String> {
-        let Values::Integers(reader) = &mut self.values else { return Err("BUG: doubles are no integers".into()) };
+        let Values::Integers(reader) = &mut self.values else { return Err("BUG: not an integer column".into()) };
         let mut out = Vec::with_capacity(self.left.min(KEPT_BYTES / 8));
         reader.take(self.left, |integers| out.extend_from_slice(integers))?;
         self.left = 0;
@@ -136,12 +134,12 @@ impl RowValues<'_, '_> {
 
 fn doubles<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], String> {
     let len = n.checked_mul(8).ok_or("too many doubles")?;
-    let (found, rest) = bytes.split_at_checked(len).ok_or("doubles are cut")?;
+    let (found, rest) = bytes.split_at_checked(len).ok_or("truncated doubles")?;
     *bytes = rest;
     Ok(found)
 }
 
-/// A column of lists of a row group.
+/// A list column of one row group.
 pub(super) struct ListColumn {
     lists: Lists,
     pages: Vec<PageLocation>,
@@ -150,7 +148,6 @@ pub(super) struct ListColumn {
 }
 
 impl ListColumn {
-    /// The column of a row group.
     pub(super) fn new(file: &OpenFile, group: usize, lists: Lists) -> Result<Self, String> {
         let (footer, name) = (file.footer(), lists.name());
         let row_group = footer.row_group(group);
@@ -169,7 +166,7 @@ impl ListColumn {
         Ok(Self { lists, pages, rows, compressed })
     }
 
-    /// Hands the rows `wanted` (ascending) to `each`, with their positions among the wanted.
+    /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
     pub(super) fn read(
         &self,
         bytes: &Sparse,
@@ -207,7 +204,7 @@ impl ListColumn {
         mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<(), String> {
         if header.encodings != Some([self.lists.encoding(), RLE, RLE]) {
-            return Err(format!("is no page of lists (encodings {:?})", header.encodings));
+            return Err(format!("not a list page (encodings {:?})", header.encodings));
         }
         let (mut rows, bytes) = ListRows::new(page, header.values as usize, self.lists.shape())?;
         let mut values = match self.lists {
@@ -216,7 +213,7 @@ impl ListColumn {
         };
         let mut row = 0;
         for (i, wanted) in wanted.enumerate() {
-            // A row on the way is passed over: its values stand before those of the next.
+            // Skip the values of unselected rows, which precede those of the selected row.
             while row < wanted {
                 if let Row::List { values: left, .. } = rows.next()? {
                     RowValues { values: &mut values, left, len: left, nulls: &[] }.skip(left)?;
@@ -234,16 +231,16 @@ impl ListColumn {
 }
 
 impl Scratch {
-    /// Puts a page there, uncompressed.
+    /// Decompresses a page into `self.page`.
     fn load(&mut self, bytes: &Sparse, at: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
         let start = u64::try_from(at.offset).map_err(|e| e.to_string())?;
         let len = usize::try_from(at.compressed_page_size).map_err(|e| e.to_string())?;
         let part = bytes.read(start, len).map_err(|e| e.to_string())?;
-        let header = PageHeader::parse(&part).ok_or("has a broken header")?;
+        let header = PageHeader::parse(&part).ok_or("page has a broken header")?;
         if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {
-            return Err(format!("holds {} values in {} bytes", header.values, header.uncompressed));
+            return Err(format!("page is too large: {} values in {} bytes", header.values, header.uncompressed));
         }
-        let body = part[header.len..].get(..header.compressed as usize).ok_or("is cut")?;
+        let body = part[header.len..].get(..header.compressed as usize).ok_or("page is truncated")?;
         self.page.clear();
         if !compressed {
             self.page.extend_from_slice(body);
@@ -257,7 +254,7 @@ impl Scratch {
         let len = zstd.decompress_to_buffer(body, &mut self.page).map_err(|e| e.to_string())?;
         match len as u64 == header.uncompressed {
             true => Ok(header),
-            false => Err(format!("is {len} bytes uncompressed, not {}", header.uncompressed)),
+            false => Err(format!("page decompressed to {len} bytes, expected {}", header.uncompressed)),
         }
     }
 }

@@ -1,9 +1,17 @@
-//! An open block: its series in memory, the rest fetched as it is asked for.
+//! Reads a block: the series index is held in memory and everything else is fetched on demand.
 //!
-//! *Invariants:* after opening nothing is fetched for questions about labels. What a reader has learned (footers, scalar
-//! columns) stays in it until it is dropped; [`BlockReader::heap_bytes`] says how much that is.
+//! *Terms:*
+//! - *directory*: the scalar columns of a row group, which map series to rows.
+//! - *packed*: fetched but not yet decoded.
 //!
-//! *Not here:* fetching (`fetch`), decoding of samples (`select`), which blocks there are (`store`).
+//! *Flow:*
+//! 1. [`BlockReader::open`] loads the series file and the footers of the other files.
+//! 2. A selection matches series in the index, then fetches their directories, timelines and pages.
+//!
+//! *Invariants:* label queries fetch nothing once the block is open. Footers and directories stay cached until the
+//! reader is dropped; [`BlockReader::heap_bytes`] reports their size.
+//!
+//! *Not here:* fetching (`fetch`), decoding samples (`select`), listing blocks (`store`).
 
 use std::sync::{Arc, OnceLock};
 
@@ -25,26 +33,23 @@ use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, Sight, Tim
 /// A file of a block in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
-    /// What it holds.
     pub kind: Kind,
-    /// Where it is.
     pub path: Path,
-    /// Its length in bytes.
+    /// File size in bytes.
     pub size: u64,
 }
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BlockSeries {
-    /// Its labels.
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    /// Its samples in order of time.
+    /// The samples in time order.
     pub samples: Columns,
 }
 
-/// A file of rows per series and slice.
+/// A samples or histograms file, which has one row per series and slice.
 pub(crate) struct RowsFile {
     pub(crate) file: OpenFile,
     directories: Vec<OnceLock<Directory>>,
@@ -80,7 +85,7 @@ impl RowsFile {
         for group in missing {
             let mut directory = Directory::default();
             self.file.decode(&bytes, group, self.columns, &Rows::All, |batch| directory.extend(batch))?;
-            // Another query may have been faster; what it stored is the same.
+            // A concurrent query may already have stored an identical directory.
             let _ = self.directories[group].set(directory);
         }
         Ok(())
@@ -129,23 +134,22 @@ impl BlockReader {
         Ok(Self { index, timelines, samples, histograms, exemplars })
     }
 
-    /// Number of series.
     pub fn series_count(&self) -> usize {
         self.index.len()
     }
 
-    /// The series that fulfil all matchers and have a sample in `range`, in block order.
+    /// Returns the series that match all matchers and have a sample in `range`, in block order.
     pub async fn select(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<BlockSeries>> {
         self.read_series(&self.index.matching(matchers, range), range).await
     }
 
-    /// As [`BlockReader::select`], with samples that are fetched and decoded only when they are taken: those that `sight`
-    /// sees, and perhaps others of its range. A series may turn out to have none.
+    /// Like [`BlockReader::select`], but decodes samples lazily. Yields the samples that `sight` selects, and possibly
+    /// others in its range. A series may turn out to be empty.
     pub async fn select_packed(&self, matchers: &[Matcher], sight: impl Into<Sight>) -> Result<Vec<PackedSeries>> {
         self.select_within(matchers, sight, &|_| Ok(())).await
     }
 
-    /// As [`BlockReader::select_packed`]; `admit` is told of bytes before they are held.
+    /// Like [`BlockReader::select_packed`], but calls `admit` before allocating memory.
     pub async fn select_within(
         &self,
         matchers: &[Matcher],
@@ -155,7 +159,7 @@ impl BlockReader {
         self.select_hashes(matchers, sight.into(), |_| true, admit).await
     }
 
-    /// As [`BlockReader::select_within`], of the series whose stable hash is wanted: of others nothing is read.
+    /// Like [`BlockReader::select_within`], but reads only the series whose stable hash passes `wanted`.
     pub async fn select_hashes(
         &self,
         matchers: &[Matcher],
@@ -168,7 +172,7 @@ impl BlockReader {
         self.pack_series(&rows, sight, admit).await
     }
 
-    /// Label sets (and hashes) of the series that fulfil all matchers and may have a sample in `range`, in block order.
+    /// Returns labels and hashes of the matching series that may have a sample in `range`, in block order.
     pub fn series<'a>(
         &'a self,
         matchers: &[Matcher],
@@ -178,7 +182,7 @@ impl BlockReader {
         rows.into_iter().map(|row| (self.index.labels(row), self.index.hash(row)))
     }
 
-    /// Names of labels of those series.
+    /// Returns the label names of the matching series that may have a sample in `range`.
     pub fn label_names<'a>(
         &'a self,
         matchers: &[Matcher],
@@ -187,7 +191,7 @@ impl BlockReader {
         self.index.label_names(matchers, range)
     }
 
-    /// Values of one label of those series.
+    /// Returns the values of label `name` in the matching series that may have a sample in `range`.
     pub fn label_values<'a>(
         &'a self,
         name: &str,
@@ -202,7 +206,7 @@ impl BlockReader {
         Scan { reader: self, next: 0, batch: batch.max(1) as u32 }
     }
 
-    /// Exemplars in `range` of the series that fulfil all matchers, in order of time per series.
+    /// Returns the exemplars in `range` of the matching series, in time order per series.
     pub async fn exemplars(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<(Labels, Vec<Exemplar>)>> {
         let Some(file) = &self.exemplars else { return Ok(Vec::new()) };
         let wanted = self.index.matching(matchers, range);
@@ -262,7 +266,7 @@ async fn read_index(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Series
     Ok(index)
 }
 
-/// All series of a block, some at a time.
+/// A cursor that reads all series of a block in batches.
 pub struct Scan<'a> {
     reader: &'a BlockReader,
     next: u32,
@@ -270,7 +274,7 @@ pub struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// The next series, or `None` at the end.
+    /// Returns the next batch, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<BlockSeries>>> {
         let end = self.next.saturating_add(self.batch).min(self.reader.index.len() as u32);
         if self.next >= end {
@@ -282,7 +286,7 @@ impl Scan<'_> {
     }
 }
 
-/// A missing timelines file is noticed when a row refers to it.
+/// The error for a row that refers to a timeline when the timelines file is missing.
 pub(crate) fn no_timelines(of: &OpenFile) -> Error {
-    of.corrupt("rows refer to timelines, but the block has no file of them")
+    of.corrupt("rows refer to timelines, but the block has no timelines file")
 }

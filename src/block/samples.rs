@@ -1,7 +1,7 @@
-//! Float samples: a row per series and slice, values as exact decimals where they are, as doubles where not.
+//! The samples file: one row per series and slice, with floats stored as exact decimals if possible, else as doubles.
 //!
 //! *Invariants:* exactly one of `value_i` and `value_f` is non-null in a row; a null element is the stale marker;
-//! `scale` and `mul` are null exactly where `value_f` is not, so that a reader knows from the scalars which list to fetch.
+//! `scale` and `mul` are null exactly when `value_f` is used, so the scalars determine which list to fetch.
 //!
 //! *Not here:* timestamps (`timelines`), histograms.
 
@@ -17,11 +17,11 @@ use crate::model::is_stale;
 const NULL_ELEMENT: i16 = 2;
 const VALUE: i16 = 3;
 
-/// Rows of one row group, collected.
+/// Buffered rows of one row group.
 #[derive(Default)]
 pub(crate) struct SampleRows {
     pub(crate) rows: SliceRows,
-    /// Where a row's values are decimals: how.
+    /// Decimal parameters of each row; `None` if the row holds doubles.
     decimal: Vec<Option<Decimal>>,
     /// Values of the decimal rows, back to back, without stale markers.
     integers: Vec<i64>,
@@ -30,7 +30,7 @@ pub(crate) struct SampleRows {
     /// Positions of stale markers within their rows, back to back, and how many each row has.
     stale: Vec<u32>,
     stale_in: Vec<u32>,
-    /// Start timestamps of rows that have any (0: none), back to back.
+    /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
     created: Vec<i64>,
     has_created: Vec<bool>,
     live: Vec<f64>,
@@ -86,7 +86,7 @@ impl SampleRows {
         Ok(())
     }
 
-    /// One of the two value columns. Rows of the other kind are null here and do not count towards the page's size.
+    /// Writes one of the two value columns. Rows of the other kind are null and do not count towards the page size.
     fn write_values<T: parquet::data_type::DataType>(
         &self,
         group: &mut RowGroup<'_>,
@@ -122,7 +122,7 @@ impl SampleRows {
     }
 }
 
-/// The column of start timestamps: null lists where a row has none, null elements where a sample has none.
+/// Writes the start timestamps: a null list for a row without any, a null element for a sample without one.
 fn write_created(
     group: &mut RowGroup<'_>,
     rows: &SliceRows,

@@ -1,7 +1,7 @@
-//! The columns of each kind of file, and the one table schema that holds them all.
+//! The schema of each kind of file, and the table schema that is their union.
 //!
-//! *Invariants:* a column has the same type in every kind that has it, and every column is nullable in the table, so
-//! that files of all kinds live in one Delta table and missing columns read as null. Types are those Delta knows.
+//! *Invariants:* a column has the same type in every kind of file and is nullable in the table, so all kinds share one
+//! Delta table and missing columns read as null. Only types that Delta supports are used.
 //!
 //! *Not here:* how columns are encoded (`encoding`), the catalog that stores the table schema (`store`).
 
@@ -22,7 +22,7 @@ pub const VERSION_KEY: &str = "metrolith.block.version";
 /// Key of the tenant's name in the metadata of a series file whose hashes are derived from it.
 pub const TENANT_KEY: &str = "metrolith.tenant";
 
-/// Columns of the table that stand in paths, not in files.
+/// Table columns that are encoded in paths instead of stored in files.
 pub const PARTITION_COLUMNS: [&str; 3] = ["resolution", "kind", "date"];
 
 /// Labels that get a column of their own unless configured otherwise.
@@ -68,7 +68,7 @@ impl Kind {
     /// All kinds, in the order in which a block lists its files.
     pub const ALL: [Self; 5] = [Self::Series, Self::Timelines, Self::Samples, Self::Histograms, Self::Exemplars];
 
-    /// The word in paths and in the partition column.
+    /// The name used in paths and in the partition column.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Series => "series",
@@ -79,7 +79,7 @@ impl Kind {
         }
     }
 
-    /// The kind of that word.
+    /// The inverse of [`Kind::as_str`].
     pub fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|k| k.as_str() == word)
     }
@@ -96,7 +96,7 @@ pub fn promoted_column(name: &str) -> String {
     format!("l_{name}")
 }
 
-/// Checks a list of promoted labels: classic label names, each once even without regard to case (Delta's rule).
+/// Checks that promoted labels have legacy names that are unique ignoring case, as Delta requires.
 pub fn check_promoted(names: &[Arc<str>]) -> Result<(), String> {
     for (i, name) in names.iter().enumerate() {
         if !is_legacy_label_name(name) || name.starts_with("__") {
@@ -218,7 +218,7 @@ pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
-/// The columns of all kinds together, each once, without the partition columns.
+/// The union of the columns of all kinds, without the partition columns.
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
     for kind in Kind::ALL {
@@ -231,7 +231,7 @@ pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
-/// The table's schema as Delta's `metaData.schemaString` wants it, partition columns ([`PARTITION_COLUMNS`]) included.
+/// The table schema in the format of Delta's `metaData.schemaString`, including [`PARTITION_COLUMNS`].
 pub fn delta_schema_json(promoted: &[Arc<str>]) -> String {
     let mut fields: Vec<Value> = vec![
         delta_field("resolution", json!("string"), true),
@@ -256,7 +256,7 @@ fn delta_type(of: &DataType) -> Value {
         DataType::Int64 => json!("long"),
         DataType::Float64 => json!("double"),
         DataType::Timestamp(..) => json!("timestamp"),
-        // Nullability inside lists and structs is loosened: readers may then check nothing that a later version gives up.
+        // Nested fields are declared nullable, so that readers enforce no constraint that a later version may drop.
         DataType::List(item) => {
             json!({"type": "array", "elementType": delta_type(item.data_type()), "containsNull": true})
         }

@@ -1,11 +1,17 @@
-//! Samples of wanted series: which rows, which pages, decoded into columns.
+//! Locates, fetches and decodes the samples of selected series.
 //!
-//! *Invariants:* the samples of a series come in order of time; only what lies in the asked range is handed out.
+//! *Terms:*
+//! - *hit*: a row of a selected series that overlaps the time range.
+//! - *plan*: the hits in one row group and the columns to read for them.
 //!
-//! *Not here:* which series are wanted (`index`).
+//! *Flow:*
+//! 1. Prune row groups by their statistics and find the hits in their directories.
+//! 2. Fetch all required pages at once; they take a few bits per sample.
+//! 3. Decode one batch of series at a time (`packed`).
 //!
-//! All pages of an answer are fetched at once; they are a few bits per sample. They are decoded some series at a time
-//! (`packed`).
+//! *Invariants:* the samples of a series are returned in time order, and only within the requested range.
+//!
+//! *Not here:* matching series (`index`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,11 +30,11 @@ use super::sparse::Sparse;
 use super::{Result, histograms};
 use crate::model::{Columns, Histogram, STALE_NAN_BITS, Sight, TimeRange};
 
-/// Is told how many bytes are about to be held, and may refuse.
+/// A callback that receives the number of bytes about to be allocated and may reject them.
 pub type Admit<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 
 impl BlockReader {
-    /// The samples in `range` of these series (ascending row numbers); series without any are left out.
+    /// Reads the samples in `range` of the given series (ascending row numbers), omitting empty series.
     pub(crate) async fn read_series(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<BlockSeries>> {
         let mut found = Vec::with_capacity(wanted.len());
         for series in self.pack_series(wanted, range.into(), &|_| Ok(())).await? {
@@ -41,8 +47,8 @@ impl BlockReader {
         Ok(found)
     }
 
-    /// Fetches what `sight` sees of the samples of these series (ascending row numbers); `admit` is told of bytes before they
-    /// are held.
+    /// Fetches the samples that `sight` selects from the given series (ascending row numbers). Calls `admit` before
+    /// allocating memory.
     pub(crate) async fn pack_series(
         &self,
         wanted: &[u32],
@@ -68,7 +74,7 @@ impl BlockReader {
         admit: &Admit<'_>,
     ) -> Result<PackedFile> {
         if kind == Kind::Histograms {
-            // What a histogram says of the one before it holds for neighbours.
+            // A counter reset hint refers to the preceding histogram, so none may be skipped.
             sight.windows = None;
         }
         let range = sight.range;
@@ -96,7 +102,8 @@ impl BlockReader {
     }
 }
 
-/// Whether a row group's statistics allow one of these series and this time; no statistics allow everything.
+/// Whether a row group's statistics overlap the series id range and time range. Missing statistics count as
+/// overlapping.
 fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), range: TimeRange) -> bool {
     let bounds = |column: &str| {
         let metadata = file.footer().row_group(group);
@@ -112,19 +119,19 @@ fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), rang
     series && from && bounds("max_ts").is_none_or(|(_, hi)| range.start <= hi)
 }
 
-/// What is wanted of one row group.
+/// The rows and columns to read from one row group.
 pub(crate) struct Plan {
     group: usize,
-    /// Ascending by row and by position among the wanted series.
+    /// Sorted by row, and therefore by index among the selected series.
     hits: Vec<Hit>,
-    /// Columns to read, each with the hits that have something in it, ascending.
+    /// The columns to read, each with the ascending indexes of the hits that have data in it.
     columns: Vec<(&'static str, Vec<usize>)>,
 }
 
-/// Some of the wanted series, by position, while their samples are decoded.
+/// Output buffers for a contiguous range of the selected series.
 pub(crate) struct Part<'a> {
     pub(crate) positions: Range<usize>,
-    /// Samples so far, one for each position.
+    /// The samples decoded so far, one entry per position.
     pub(crate) found: &'a mut [Decoded],
 }
 
@@ -154,7 +161,7 @@ impl Plan {
         &self.hits
     }
 
-    /// Number of the page of values that holds a hit, for each hit of the first column.
+    /// Returns each hit of the first column with the number of the page that holds it.
     pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a Hit, usize)> {
         let first = self.columns.first();
         let pages = first.map(|(name, _)| file.page_starts(self.group, name)).unwrap_or_default();
@@ -170,13 +177,13 @@ impl Plan {
         self.columns.iter().try_for_each(|(name, hits)| file.ranges(self.group, &[name], &self.rows(hits), want))
     }
 
-    /// Decodes what is wanted of the series of `part`.
+    /// Decodes the hits that belong to the series in `target`.
     pub(super) fn decode(&self, file: &OpenFile, bytes: &Sparse, lines: &Lines, part: &mut Part) -> Result<()> {
         let from = self.hits.partition_point(|h| h.at < part.positions.start);
         let to = self.hits.partition_point(|h| h.at < part.positions.end);
         let lines: Option<Vec<&Line>> = self.hits[from..to].iter().map(|h| lines.get(&h.timeline)).collect();
-        let lines = lines.ok_or_else(|| file.corrupt("rows refer to timelines that are not there"))?;
-        // Where each hit's samples begin among those of its series, for the start timestamps that come last.
+        let lines = lines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
+        // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
         let begins: Vec<usize> = self.hits[from..to].iter().map(|h| part.of(h).len()).collect();
         for (name, hits) in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
@@ -227,7 +234,7 @@ impl Plan {
     }
 }
 
-/// Appends what is looked at of a row.
+/// Appends the selected values of a row.
 fn push_values(
     mut row: RowValues<'_, '_>,
     line: &Line,
@@ -235,7 +242,7 @@ fn push_values(
     decoded: &mut Decoded,
 ) -> std::result::Result<(), String> {
     if row.len != line.len {
-        return Err(format!("a row has {} values, its timeline {} timestamps", row.len, line.len));
+        return Err(format!("a row has {} values for {} timestamps", row.len, line.len));
     }
     if decoded.last().zip(line.timestamps.first()).is_some_and(|(last, first)| last >= *first) {
         return Err("rows of a series overlap in time".into());
@@ -253,7 +260,7 @@ fn push_values(
     Ok(())
 }
 
-/// Takes the values at these positions of a row, stale markers for null ones among them, and passes over all others.
+/// Appends the values of a row at the indexes in `runs`, with nulls as stale markers, and skips the rest.
 fn take_runs(
     row: &mut RowValues<'_, '_>,
     runs: &[Range<usize>],
@@ -263,7 +270,7 @@ fn take_runs(
     let (mut at, mut nulls) = (0, row.nulls);
     for run in runs {
         while at < run.end {
-            // Up to where what comes next is all stored or all null.
+            // Find the end of the current stretch of only nulls or only non-nulls.
             let (end, null) = match nulls {
                 [first, ..] if first.start <= at => (first.end, true),
                 [first, ..] => (first.start, false),
@@ -284,7 +291,7 @@ fn take_runs(
     row.skip_rest()
 }
 
-/// Whether any row of the group has start timestamps: not when all its values are null.
+/// Whether the row group may have start timestamps; false if its statistics show only nulls.
 fn has_created(file: &OpenFile, group: usize) -> bool {
     let chunks = file.footer().row_group(group).columns();
     let found = chunks.iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == "created"));
@@ -295,7 +302,7 @@ fn has_created(file: &OpenFile, group: usize) -> bool {
 
 fn push_histograms(line: &Line, row: &[Arc<Histogram>], out: &mut Columns) -> std::result::Result<(), String> {
     if row.len() != line.len {
-        return Err(format!("a row has {} histograms, its timeline {} timestamps", row.len(), line.len));
+        return Err(format!("a row has {} histograms for {} timestamps", row.len(), line.len));
     }
     if out.timestamps.last().zip(line.timestamps.first()).is_some_and(|(last, first)| last >= first) {
         return Err("rows of a series overlap in time".into());
@@ -311,7 +318,7 @@ fn push_starts(line: &Line, starts: &[i64], begin: usize, out: &mut Columns) -> 
         return Ok(());
     }
     if starts.len() != line.len || out.values.len() != begin + line.timestamps.len() {
-        return Err(format!("a row has {} start timestamps, its timeline {} timestamps", starts.len(), line.len));
+        return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), line.len));
     }
     out.starts.resize(begin, 0);
     line.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));

@@ -1,4 +1,4 @@
-//! The series file: labels of every series, written and read.
+//! Encodes and decodes the series file, which holds the labels of every series.
 //!
 //! *Invariants:* `series_id` is the row number. A label is in its promoted column or in the map, never in both.
 //!
@@ -19,10 +19,10 @@ use super::encoding;
 use super::schema::{Kind, TENANT_KEY, file_schema, promoted_column};
 use crate::model::{Labels, METRIC_NAME, TenantId};
 
-/// Rows of a record batch handed to the encoder.
+/// Rows per record batch passed to the encoder.
 const BATCH_ROWS: usize = 8192;
 
-/// Rows of a row group: dictionaries are per row group, and the file is read whole.
+/// Rows per row group. Large, because dictionaries are per row group and the file is always read in full.
 const ROW_GROUP_ROWS: usize = 1 << 18;
 
 /// One row of the file.
@@ -34,12 +34,12 @@ pub(crate) struct SeriesRow {
     pub(crate) max_ts: i64,
 }
 
-/// Promoted labels by name.
+/// Maps the name of a promoted label to its index.
 type Promoted<'a> = HashMap<&'a str, usize>;
 
-/// The file of all series of a block. Promoted labels that no series has get no column: it would read as null anyway.
+/// Encodes the series file. Unused promoted labels get no column, since a missing column reads as null.
 ///
-/// With a tenant the column of hashes is left out too; the tenant's name in the file's metadata stands for it.
+/// If `tenant` is given, the hash column is omitted and the tenant's name is stored in the file's metadata instead.
 pub(crate) fn encode(
     rows: &[SeriesRow],
     block: &str,
@@ -105,7 +105,7 @@ fn columns(rows: &[SeriesRow], first: usize, block: &str, hashes: bool, promoted
     columns
 }
 
-/// A column of label maps, as the schema declares them.
+/// Builds a column of label maps that matches the schema.
 pub(crate) fn label_map<'a>(rows: impl Iterator<Item = impl Iterator<Item = (&'a str, &'a str)>>) -> ArrayRef {
     let names = MapFieldNames { entry: "key_value".into(), key: "key".into(), value: "value".into() };
     let mut map = MapBuilder::new(Some(names), StringBuilder::new(), StringBuilder::new())
@@ -115,13 +115,13 @@ pub(crate) fn label_map<'a>(rows: impl Iterator<Item = impl Iterator<Item = (&'a
             map.keys().append_value(name);
             map.values().append_value(value);
         }
-        // Fails only for keys and values of different number.
+        // Fails only if the numbers of keys and values differ.
         let _ = map.append(true);
     }
     Arc::new(map.finish())
 }
 
-/// A decoded batch of the file, columns found and checked.
+/// The typed, validated columns of a decoded record batch.
 pub(crate) struct SeriesBatch<'a> {
     hash: Option<&'a Int64Array>,
     min_ts: &'a TimestampMillisecondArray,
@@ -132,14 +132,14 @@ pub(crate) struct SeriesBatch<'a> {
 }
 
 impl<'a> SeriesBatch<'a> {
-    /// Finds the columns; `first` is the row number of the batch's first row. The error says what is wrong.
+    /// Looks up and validates the columns; `first` is the row number of the batch's first row.
     pub(crate) fn new(
         batch: &'a RecordBatch,
         promoted: &'a [Arc<str>],
         first: usize,
     ) -> std::result::Result<Self, String> {
         let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
-        let wrong = |name: &str| format!("column {name} has another type or nulls");
+        let wrong = |name: &str| format!("column {name} has the wrong type or nulls");
         let required =
             |name: &str| column(name).and_then(|c| if c.null_count() > 0 { Err(wrong(name)) } else { Ok(c) });
         let ids = required("series_id")?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong("series_id"))?;
@@ -175,7 +175,7 @@ impl<'a> SeriesBatch<'a> {
         (self.hash.map(|h| h.value(i) as u64), self.min_ts.value(i), self.max_ts.value(i))
     }
 
-    /// Hands the labels of row `i` to `each`, in no particular order.
+    /// Calls `each` for every label of row `i`, in unspecified order.
     pub(crate) fn labels(&self, i: usize, mut each: impl FnMut(&str, &str)) -> std::result::Result<(), String> {
         if !self.metric.value(i).is_empty() {
             each(METRIC_NAME, self.metric.value(i));
@@ -187,14 +187,14 @@ impl<'a> SeriesBatch<'a> {
     }
 }
 
-/// Hands the pairs of row `i` of a column of label maps to `each`.
+/// Calls `each` for every pair in row `i` of a label map column.
 pub(crate) fn read_map(
     maps: &arrow_array::MapArray,
     i: usize,
     mut each: impl FnMut(&str, &str),
 ) -> std::result::Result<(), String> {
-    let keys = maps.keys().as_string_opt::<i32>().ok_or("column labels has another type")?;
-    let values = maps.values().as_string_opt::<i32>().ok_or("column labels has another type")?;
+    let keys = maps.keys().as_string_opt::<i32>().ok_or("column labels has the wrong type")?;
+    let values = maps.values().as_string_opt::<i32>().ok_or("column labels has the wrong type")?;
     let offsets = maps.value_offsets();
     for at in offsets[i] as usize..offsets[i + 1] as usize {
         each(keys.value(at), values.value(at));

@@ -1,4 +1,4 @@
-//! Where the bytes of a block's file are: by column, from the footer alone.
+//! Per-column sizes of a block file, computed from its footer.
 //!
 //! *Invariants:* the columns' bytes never add up to more than the file.
 //!
@@ -13,34 +13,30 @@ use super::reader::FileRef;
 use super::schema::Kind;
 use super::{Error, Result};
 
-/// What one file of a block is made of.
+/// The size breakdown of one block file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSizes {
-    /// What the file holds.
     pub kind: Kind,
-    /// Its length.
     pub bytes: u64,
-    /// Its rows.
     pub rows: u64,
-    /// Its row groups.
     pub row_groups: usize,
-    /// Its columns as stored, leaves of nested ones each for itself.
+    /// The physical columns; each leaf of a nested column is listed separately.
     pub columns: Vec<ColumnSize>,
 }
 
-/// One column over all row groups.
+/// The size of one column, summed over all row groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnSize {
-    /// Its name; of a nested one the path, such as `labels.key`.
+    /// The column name, or the path of a nested column, such as `labels.key`.
     pub name: String,
-    /// Its bytes in the file, compressed.
+    /// Compressed size in the file.
     pub bytes: u64,
-    /// Its bytes before compression, after encoding.
+    /// Size after encoding and before compression.
     pub encoded_bytes: u64,
 }
 
 impl FileSizes {
-    /// Fetches the footer and adds up what it says.
+    /// Fetches the footer and sums the column sizes recorded in it.
     pub async fn read(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
         let (kind, bytes) = (file.kind, file.size);
         let file = OpenFile::open(store, file).await?;
@@ -61,7 +57,7 @@ impl FileSizes {
         sizes.check(|what| file.corrupt(what))
     }
 
-    /// Bytes that are no column's: page index and footer.
+    /// Bytes outside all columns: the page index and the footer.
     pub fn footer_bytes(&self) -> u64 {
         self.bytes - self.columns.iter().map(|c| c.bytes).sum::<u64>()
     }
@@ -75,7 +71,7 @@ impl FileSizes {
     }
 }
 
-/// A leaf's path without the words Parquet puts between.
+/// Returns a leaf's path without Parquet's wrapper groups for lists and maps.
 fn name(path: &[String]) -> String {
     let words: Vec<&str> =
         path.iter().map(String::as_str).filter(|p| !["list", "element", "key_value"].contains(p)).collect();

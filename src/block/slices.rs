@@ -1,6 +1,6 @@
-//! What a row of samples and a row of histograms have in common: one series over one slice of time.
+//! The columns shared by sample and histogram rows, each of which covers one series in one time slice.
 //!
-//! *Invariants:* within a row group `series_id` ascends strictly, all rows are of one slice.
+//! *Invariants:* within a row group, `series_id` is strictly ascending and all rows belong to one slice.
 //!
 //! *Not here:* the values (`samples`, `histograms`).
 
@@ -16,7 +16,7 @@ pub(crate) fn slice_start(t: i64, slice_ms: i64) -> i64 {
     t.div_euclid(slice_ms).saturating_mul(slice_ms)
 }
 
-/// Cuts ascending timestamps into slices: `(start of the slice, index range)`.
+/// Splits ascending timestamps into slices: `(start of the slice, index range)`.
 pub(crate) fn cut(timestamps: &[i64], slice_ms: i64) -> impl Iterator<Item = (i64, Range<usize>)> + '_ {
     let mut from = 0;
     std::iter::from_fn(move || {
@@ -42,7 +42,7 @@ pub(crate) struct SliceRows {
 }
 
 impl SliceRows {
-    /// Adds the row of a series with these (never empty) timestamps.
+    /// Appends a row; `timestamps` must not be empty.
     pub(crate) fn push(&mut self, series_id: u32, timestamps: &[i64], timeline_id: u32, metric: &ByteArray) {
         self.series_id.push(series_id as i32);
         self.min_ts.push(timestamps[0]);
@@ -56,7 +56,7 @@ impl SliceRows {
         self.series_id.len()
     }
 
-    /// Whether a page ends before row `i`: the metric changes there and the page holds enough, or it is full.
+    /// Whether a page ends before row `i`: it is full, or at least a quarter full and the metric changes.
     pub(crate) fn ends_page(&self, i: usize, rows_in_page: usize, page_rows: usize) -> bool {
         rows_in_page >= page_rows || (rows_in_page >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
     }

@@ -1,6 +1,6 @@
-//! Parts of a file that were fetched, as decoders want to see them.
+//! A partially fetched file, exposed through the interface that Parquet decoders use.
 //!
-//! *Invariants:* what lies in one part is handed out as it is, without a copy; only what lies in several is put together.
+//! *Invariants:* a read within one part is zero-copy; only a read that spans parts is copied.
 //!
 //! *Not here:* which parts are fetched (`fetch`).
 
@@ -12,11 +12,11 @@ use bytes::{Bytes, BytesMut};
 use parquet::errors::ParquetError;
 use parquet::file::reader::{ChunkReader, Length};
 
-/// Files are asked for in parts that end at multiples of this, so that a cache can keep such parts and hand them out
-/// without copying: the answer to a query over everything then takes no memory that the cache does not hold anyway.
+/// Fetches are split at multiples of this size, so that a cache can store the parts and return them without copying.
+/// Even a full scan then needs no memory beyond what the cache already holds.
 pub const PART_BYTES: u64 = 64 << 10;
 
-/// Cuts ranges where parts end.
+/// Splits ranges at multiples of [`PART_BYTES`].
 pub(super) fn parts(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     let mut parts = Vec::with_capacity(ranges.len());
     for Range { mut start, end } in ranges {
@@ -33,22 +33,21 @@ pub(super) fn parts(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 #[derive(Clone)]
 pub(crate) struct Sparse {
     size: u64,
-    /// Where each part begins; ascending.
+    /// The parts with their file offsets, in ascending order.
     parts: Arc<Vec<(u64, Bytes)>>,
 }
 
 impl Sparse {
-    /// Of a file of `size` bytes these parts, ascending.
+    /// `size` is the length of the entire file; `parts` must be sorted by offset.
     pub(super) fn new(size: u64, parts: Vec<(u64, Bytes)>) -> Self {
         Self { size, parts: Arc::new(parts) }
     }
 
-    /// Bytes held.
     pub(crate) fn heap_bytes(&self) -> usize {
         self.parts.iter().map(|(_, bytes)| bytes.len()).sum()
     }
 
-    /// The bytes from `start` on, `most` of them or as many as are there without a gap.
+    /// Reads up to `max_len` bytes from `start`, stopping at the first gap.
     pub(super) fn read(&self, start: u64, most: usize) -> parquet::errors::Result<Bytes> {
         let after = self.parts.partition_point(|(from, _)| *from <= start);
         let missing = || ParquetError::EOF(format!("byte {start} was not fetched"));
@@ -80,7 +79,7 @@ impl ChunkReader for Sparse {
     type T = SparseReader;
 
     fn get_read(&self, start: u64) -> parquet::errors::Result<Self::T> {
-        // What was not fetched is an error here, not an end.
+        // An unfetched start offset is an error, not end of file.
         self.read(start, 0)?;
         Ok(SparseReader { of: self.clone(), at: start })
     }
@@ -94,7 +93,7 @@ impl ChunkReader for Sparse {
     }
 }
 
-/// Reads on until something was not fetched.
+/// Reads sequentially up to the first gap.
 pub(crate) struct SparseReader {
     of: Sparse,
     at: u64,

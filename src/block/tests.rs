@@ -1,4 +1,4 @@
-//! Round trips of whole blocks through an in-memory store, broken bytes, pinned bytes.
+//! Tests of complete blocks in an in-memory store: round trips, corrupt files and pinned checksums.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// Compared by bits: NaN payloads and signed zeros count.
+/// Converts samples for bitwise comparison, so that NaN payloads and signed zeros count.
 fn bits(c: &Columns) -> (Vec<i64>, Vec<u64>, Vec<i64>, String) {
     let starts = (0..c.len()).map(|i| c.start(i)).collect();
     (c.timestamps.clone(), c.values.iter().map(|v| v.to_bits()).collect(), starts, histogram_bits(c))
@@ -301,7 +301,7 @@ fn a_second_reader_gets_the_same_afterwards_and_side_by_side() {
         assert_eq!(first.into_iter().map(take).collect::<Vec<_>>(), want);
         assert_eq!(watch.open_batches(), 0);
         let third = second.clone();
-        // Side by side, one a few series behind the other.
+        // Interleave two readers, one a few series behind the other.
         let (mut ahead, mut behind) = (Vec::new(), Vec::new());
         let mut late = third.into_iter();
         for (i, series) in second.into_iter().enumerate() {
@@ -365,7 +365,7 @@ fn broken_files_are_corrupt_and_never_panic() {
         let mut bytes = file.bytes.to_vec();
         match round % 3 {
             0 => bytes.truncate(random() % bytes.len()),
-            // Footers are where structure lies; hit them more often than their size would.
+            // Footers hold the structure, so corrupt them disproportionately often.
             1 => {
                 let at = bytes.len() - 1 - random() % (bytes.len() / 3);
                 bytes[at] ^= 1 << (random() % 8);
@@ -394,7 +394,7 @@ fn broken_files_are_corrupt_and_never_panic() {
     assert!(failed > 50, "{failed}");
 }
 
-/// Bytes that claim sizes the `parquet` crate would allocate before it looks at what is there.
+/// The `parquet` crate would allocate these declared sizes without checking them against the input.
 #[test]
 fn refuses_forged_sizes_before_they_are_allocated() {
     let block = write(options(), &sample_set());
@@ -412,7 +412,7 @@ fn refuses_forged_sizes_before_they_are_allocated() {
         (page, &[0x15, 0, 0x15, 0xfe, 0xff, 0xff, 0xff, 0x0f, 0x15, 2, 0], "0 values in 2147483647 bytes"),
         // Statistics with a smallest value of 2^40 bytes.
         (page, &[0x5c, 0x5c, 0x58, 0x80, 0x80, 0x80, 0x80, 0x80, 0x20], "a broken header"),
-        // A schema of structs in structs.
+        // A schema of deeply nested structs.
         (footer, &[0x29, 0xfc, 70].into_iter().chain([0x55, 2, 0].repeat(70)).collect::<Vec<u8>>(), "broken metadata"),
     ];
     for (place, forged, want) in forgeries {

@@ -1,17 +1,17 @@
-//! Sizes in Thrift's compact encoding, looked at before the `parquet` crate believes them.
+//! Validates sizes in Thrift's compact encoding before the `parquet` crate uses them.
 //!
-//! *Invariants:* what passed [`check`] or [`check_footer`] claims no list and no text longer than the bytes it is in, and
-//! nests no deeper than [`MAX_DEPTH`]. Nothing is allocated here.
+//! *Invariants:* input that passes [`check`] or [`check_footer`] declares no list or string longer than the input
+//! itself, and nests no deeper than [`MAX_DEPTH`]. This module never allocates.
 //!
-//! *Not here:* what the fields mean, except those of a page's header.
+//! *Not here:* interpreting fields, except those of a page header.
 //!
-//! The crate allocates what the list of an offset index and the statistics of a page header claim to hold, before it has
-//! seen them: a few forged bytes ask for many GiB, and a failed allocation ends the process.
+//! The crate allocates the declared size of an offset index list or of page statistics before reading them. A few
+//! forged bytes can request many GiB, and a failed allocation aborts the process.
 
 /// Deepest nesting of structs and lists.
 const MAX_DEPTH: u32 = 16;
 
-/// Most schema elements that have children: the crate builds the tree by recursion.
+/// Maximum number of schema elements with children; the crate builds the tree recursively.
 const MAX_GROUPS: usize = 64;
 
 /// Field types, which are the types of list elements too.
@@ -28,25 +28,25 @@ mod kind {
     pub(super) const STRUCT: u8 = 12;
 }
 
-/// What a page's header says of sizes.
+/// The sizes declared in a page header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct PageHeader {
-    /// Its own length.
+    /// Length of the header in bytes.
     pub(crate) len: usize,
     /// Bytes of the page, uncompressed.
     pub(crate) uncompressed: u64,
     /// Bytes of the page in the file.
     pub(crate) compressed: u64,
-    /// Values in it, nulls included.
+    /// Number of values, including nulls.
     pub(crate) values: u64,
-    /// A dictionary, whose values are not those of rows.
+    /// Whether this is a dictionary page, whose values do not count as row values.
     pub(crate) is_dictionary: bool,
-    /// A data page of version 1: how its values, its definition and its repetition levels are encoded.
+    /// For a version 1 data page, the encodings of its values, definition levels and repetition levels.
     pub(crate) encodings: Option<[u64; 3]>,
 }
 
 impl PageHeader {
-    /// The header at the front of `bytes`; `None` if there is none that can be.
+    /// Parses the header at the start of `bytes`; returns `None` if it is invalid.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut out = Self::default();
         let mut negative = false;
@@ -72,20 +72,20 @@ impl PageHeader {
     }
 }
 
-/// Whether a struct is at the front of `bytes` whose sizes can be true.
+/// Whether `bytes` starts with a struct whose declared sizes fit the input.
 pub(crate) fn check(bytes: &[u8]) -> bool {
     Walk { rest: bytes, integer: |_, _, _| {} }.fields(0, MAX_DEPTH).is_some()
 }
 
-/// Whether a file's metadata is at the front of `bytes`, with sizes that can be true and a schema that is not too deep.
+/// Whether `bytes` starts with file metadata whose declared sizes fit the input and whose schema is not too deep.
 pub(crate) fn check_footer(bytes: &[u8]) -> bool {
     let mut groups = 0;
     let integer = |parent, field, _| groups += usize::from((parent, field) == (2, 5));
     Walk { rest: bytes, integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
 }
 
-/// A way through a struct; `integer` is told field by field: of which field of the outermost struct it is part (0: of the
-/// struct itself; in a list, of any of its elements), its own number, its value.
+/// Traverses a struct and calls `integer(parent, field, value)` for each integer field. `parent` is the id of the
+/// enclosing top-level struct or list field, or 0 for a field of the outermost struct.
 struct Walk<'a, F> {
     rest: &'a [u8],
     integer: F,
@@ -120,7 +120,7 @@ impl<F: FnMut(i16, i16, i64)> Walk<'_, F> {
         Some(())
     }
 
-    /// The fields of a struct; `parent` is the number of the field it stands in, 0 for the outermost.
+    /// Visits the fields of a struct; `parent` is the id of the enclosing field, or 0 for the outermost struct.
     fn fields(&mut self, parent: i16, depth: u32) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         let mut field = 0i16;
@@ -150,10 +150,10 @@ impl<F: FnMut(i16, i16, i64)> Walk<'_, F> {
                 let len = self.varint()?;
                 self.skip(len)?;
             }
-            // Below the second level nobody asks.
+            // No caller needs field ids below the second level.
             kind::LIST => self.list(if parent == 0 { field } else { i16::MIN }, depth)?,
             kind::STRUCT => self.fields(if parent == 0 { field } else { i16::MIN }, depth)?,
-            // Sets and maps, which Parquet has none of.
+            // Sets and maps, which Parquet does not use.
             _ => return None,
         }
         Some(())
@@ -166,7 +166,7 @@ impl<F: FnMut(i16, i16, i64)> Walk<'_, F> {
             15 => self.varint()?,
             len => u64::from(len),
         };
-        // Every element takes a byte at least.
+        // Every element takes at least one byte.
         if len > self.rest.len() as u64 {
             return None;
         }
@@ -187,7 +187,7 @@ mod tests {
 
     use super::*;
 
-    /// A data page of 5 values, 10 bytes that were 20.
+    /// The header of a data page with 5 values, compressed from 20 bytes to 10.
     const DATA_PAGE: [u8; 16] = [0x15, 0, 0x15, 40, 0x15, 20, 0x2c, 0x15, 10, 0x15, 0, 0x15, 6, 0x15, 6, 0];
 
     #[test]

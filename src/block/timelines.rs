@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* equal lists get equal ids, ids count up from 0 in order of first use and are the row numbers of the file.
 //!
-//! *Not here:* which series uses which (`samples`, `histograms`).
+//! *Not here:* the mapping from series to timelines (`samples`, `histograms`).
 
 use std::ops::Range;
 
@@ -13,7 +13,7 @@ use parquet::errors::Result;
 use super::encoding::{self, Levels};
 use super::schema::{Kind, file_schema};
 
-/// Rows of a page of timestamps: a target's timeline is wanted alone, but eight neighbours compress better than one.
+/// Timelines per page. A query often needs only one, but eight neighbours compress better.
 const PAGE_ROWS: usize = 8;
 
 /// All timelines of a block.
@@ -26,7 +26,7 @@ pub(crate) struct Timelines {
 }
 
 impl Timelines {
-    /// The id of this list of timestamps, a new one if it was never seen.
+    /// Returns the id of this list of timestamps, assigning one if the list is new.
     pub(crate) fn intern(&mut self, timestamps: &[i64]) -> u32 {
         let hash = hash(timestamps);
         let found = self.by_hash.find(hash, |(h, id)| *h == hash && self.get(*id) == timestamps);
@@ -45,12 +45,11 @@ impl Timelines {
         &self.timestamps[self.range(id as usize)]
     }
 
-    /// Number of timelines.
     pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// First and last timestamp of all.
+    /// Returns the minimum and maximum timestamp over all timelines.
     pub(crate) fn bounds(&self) -> (i64, i64) {
         self.timestamps.iter().fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(*t), hi.max(*t)))
     }
@@ -60,7 +59,7 @@ impl Timelines {
         start..self.ends[i]
     }
 
-    /// The file of all timelines.
+    /// Encodes the timelines file.
     pub(crate) fn encode(&self, block: &ByteArray, level: i32) -> Result<Vec<u8>> {
         let schema = file_schema(Kind::Timelines, &[]);
         let mut file = encoding::new_file(&schema, encoding::properties(Kind::Timelines, level)?)?;
@@ -85,7 +84,7 @@ impl Timelines {
     }
 }
 
-/// Multiply and fold: only this process ever sees the hash.
+/// A multiply-and-fold hash. It never leaves the process, so it need not be stable.
 fn hash(timestamps: &[i64]) -> u64 {
     const K: u64 = 0x9e37_79b9_7f4a_7c15;
     let folded =

@@ -1,8 +1,17 @@
-//! Writes a block: series in block order in, files out.
+//! Encodes series, given in block order, into the files of a block.
+//!
+//! *Terms:*
+//! - *slice*: an aligned time span of [`WriterOptions::slice_ms`].
+//! - *row group*: a range of series within one slice.
+//!
+//! *Flow:*
+//! 1. [`BlockWriter::push`] splits a series into slices, interns their timelines and buffers the rows.
+//! 2. Once enough series are buffered, the writer emits one row group per slice.
+//! 3. [`BlockWriter::finish`] adds the series, timelines and exemplars files.
 //!
 //! *Invariants:* equal input and options give equal bytes. Memory is bounded by one row group per slice plus the files.
 //!
-//! *Not here:* where files go and what they are called (`store`), sorting of series (`ingest`).
+//! *Not here:* file names and paths (`store`), sorting series (`ingest`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,19 +35,18 @@ use crate::model::labels::series_hash;
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, Columns, Exemplar, Labels, TenantId};
 
-/// A row group ends with the series that reaches this many values (samples, and buckets of histograms) before it has all
-/// its series: readers decode a column of it at once.
+/// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
+/// entire column of it at once.
 const MAX_GROUP_VALUES: usize = 1 << 25;
 
-/// How a block is written.
 #[derive(Debug, Clone)]
 pub struct WriterOptions {
     /// Name of the block, a constant column of every file.
     pub block: BlockName,
-    /// Whose series these are. If given, hashes are checked against it and not stored: eight bytes per series that do not
-    /// compress, and a reader can compute them.
+    /// If set, hashes are verified against this tenant and not stored. They take eight incompressible bytes per series,
+    /// and a reader can recompute them.
     pub tenant: Option<TenantId>,
-    /// Length of a slice in milliseconds, aligned to the epoch: 2 h in a flush.
+    /// Length of a slice in milliseconds, aligned to the Unix epoch: 2 h in a flush.
     pub slice_ms: i64,
     /// Labels with a column of their own.
     pub promoted: Vec<Arc<str>>,
@@ -48,11 +56,10 @@ pub struct WriterOptions {
     pub page_rows: usize,
     /// zstd level of lists.
     pub level: i32,
-    /// zstd level of the series file, which is small and read whole.
+    /// zstd level of the series file, which is small and always read in full.
     pub series_level: i32,
 }
 
-/// Milliseconds of a UTC day.
 const DAY_MS: i64 = 86_400_000;
 
 impl WriterOptions {
@@ -70,8 +77,9 @@ impl WriterOptions {
         }
     }
 
-    /// The same for a block that spans so many milliseconds (`docs/decisions/0002-block-layout.md`): slices get longer and pages
-    /// shorter. A block of weeks is mostly asked for weeks: a third of the row groups to look into, as many values in a page.
+    /// Adapts the options to a block that spans `length_ms`: longer slices and fewer rows per page
+    /// (`docs/decisions/0002-block-layout.md`). Blocks of weeks mostly serve queries over weeks, for which one-day
+    /// slices give a third as many row groups with as many values per page.
     pub fn spanning(self, length_ms: i64) -> Self {
         if length_ms <= WINDOW_MS {
             return self;
@@ -80,7 +88,7 @@ impl WriterOptions {
         Self { slice_ms, page_rows, ..self }
     }
 
-    /// The same with hashes derived from the tenant's name.
+    /// Derives hashes from the tenant's name instead of storing them.
     pub fn for_tenant(self, tenant: &TenantId) -> Self {
         Self { tenant: Some(tenant.clone()), ..self }
     }
@@ -96,24 +104,23 @@ impl WriterOptions {
 /// One series to be written.
 #[derive(Debug, Clone, Copy)]
 pub struct SeriesInput<'a> {
-    /// Its labels; series come in the order of [`order::compare`](super::order::compare), each once.
+    /// Label sets must be unique and pushed in the order of [`order::compare`](super::order::compare).
     pub labels: &'a Labels,
     /// [`series_hash`] of tenant and labels.
     pub hash: u64,
-    /// Its samples; timestamps ascend strictly.
+    /// Timestamps must be strictly ascending.
     pub samples: &'a Columns,
-    /// Its exemplars.
     pub exemplars: &'a [Exemplar],
 }
 
 /// Smallest and largest values in a file, for the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FileStats {
-    /// First timestamp, milliseconds.
+    /// First timestamp, in milliseconds.
     pub min_ts: i64,
-    /// Last timestamp, milliseconds.
+    /// Last timestamp, in milliseconds.
     pub max_ts: i64,
-    /// First and last metric name, where the kind has the column.
+    /// Smallest and largest metric name, if this kind of file has the column.
     pub metric: Option<(String, String)>,
     /// Smallest and largest series hash of the block, as stored (signed), in the series file.
     pub series_hash: Option<(i64, i64)>,
@@ -124,35 +131,30 @@ pub struct FileStats {
 /// One file of a block.
 #[derive(Debug, Clone)]
 pub struct BlockFile {
-    /// What it holds.
     pub kind: Kind,
     /// The Parquet file.
     pub bytes: Bytes,
-    /// Number of rows.
     pub rows: u64,
-    /// Smallest and largest values.
     pub stats: FileStats,
 }
 
 /// A finished block; kinds without a row have no file.
 #[derive(Debug, Clone)]
 pub struct Block {
-    /// Its name.
     pub name: BlockName,
-    /// Its files in the order of [`Kind::ALL`].
+    /// The files, in the order of [`Kind::ALL`].
     pub files: Vec<BlockFile>,
-    /// First timestamp, milliseconds.
+    /// First timestamp, in milliseconds.
     pub min_ts: i64,
-    /// Last timestamp, milliseconds.
+    /// Last timestamp, in milliseconds.
     pub max_ts: i64,
-    /// Number of series.
     pub series: u64,
     /// Number of samples, floats and histograms.
     pub samples: u64,
 }
 
 impl Block {
-    /// The name under which it is stored, which no other bytes have.
+    /// Returns the block's name in the bucket, which includes a hash of its content.
     pub fn stored_name(&self) -> BlockName {
         let mut hash = xxhash_rust::xxh3::Xxh3::new();
         self.files.iter().for_each(|file| hash.update(&file.bytes));
@@ -160,7 +162,7 @@ impl Block {
     }
 }
 
-/// A file whose row groups are written one after another, and what is in it so far.
+/// A file being written, with statistics of the row groups written so far.
 struct Open<F> {
     file: F,
     rows: u64,
@@ -177,7 +179,7 @@ impl<F> Open<F> {
         self.stats.samples += rows.len.iter().map(|n| u64::from(*n)).sum::<u64>();
         self.stats.min_ts = rows.min_ts.iter().copied().fold(self.stats.min_ts, i64::min);
         self.stats.max_ts = rows.max_ts.iter().copied().fold(self.stats.max_ts, i64::max);
-        // Not sorted across row groups: the leading order is by metric, but each slice begins anew.
+        // Metrics are not sorted across row groups, because the order restarts with each slice.
         for metric in &rows.metric {
             let metric = metric.as_utf8()?;
             match &mut self.stats.metric {
@@ -210,7 +212,6 @@ pub struct BlockWriter {
 }
 
 impl BlockWriter {
-    /// An empty block.
     pub fn new(options: WriterOptions) -> Result<Self> {
         options.check().map_err(|what| Error::Input { block: options.block.to_string(), what })?;
         Ok(Self {
@@ -267,11 +268,11 @@ impl BlockWriter {
         if let Some(tenant) = &self.options.tenant
             && series_hash(tenant.as_str(), input.labels.canonical()) != input.hash
         {
-            return wrong(format!("hash of series {} is not that of tenant {tenant}", input.labels));
+            return wrong(format!("hash of series {} does not match tenant {tenant}", input.labels));
         }
         let samples = input.samples;
         if !samples.timestamps.is_sorted_by(|a, b| a < b) {
-            return wrong(format!("timestamps of series {} do not ascend", input.labels));
+            return wrong(format!("timestamps of series {} are not strictly ascending", input.labels));
         }
         let fits = samples.values.len() == samples.len()
             && (samples.starts.is_empty() || samples.starts.len() == samples.len())
@@ -293,7 +294,7 @@ impl BlockWriter {
         }
     }
 
-    /// A series with histograms, perhaps between floats: the two go to different files.
+    /// Adds a series that has histograms and possibly floats, which go to separate files.
     fn push_mixed(&mut self, id: u32, samples: &Columns) {
         let mut floats = std::mem::take(&mut self.floats);
         floats.clear();
@@ -320,7 +321,7 @@ impl BlockWriter {
         }
     }
 
-    /// Writes what was collected: one row group per slice, in order of time.
+    /// Writes the buffered rows: one row group per slice, in time order.
     fn flush_row_groups(&mut self) -> Result<()> {
         (self.group_from, self.group_values) = (self.series.len(), 0);
         self.try_flush_row_groups().map_err(|source| self.encode_error(source))
@@ -356,7 +357,7 @@ impl BlockWriter {
         Error::Encode { block: self.options.block.to_string(), source }
     }
 
-    /// Ends the block.
+    /// Writes the remaining rows and returns the encoded files.
     pub fn finish(mut self) -> Result<Block> {
         self.flush_row_groups()?;
         let name = self.options.block.clone();
