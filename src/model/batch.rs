@@ -1,7 +1,16 @@
-//! The decoded samples of one write request: flat tables that refer to one text of canonical label sets.
+//! A decoded write request: flat tables of rows, and one string of canonical label sets.
 //!
-//! *Invariants:* ranges of a [`SeriesRow`] lie inside the tables they name; `labels` holds canonical forms
-//! (`model::labels`) back to back. Rows are not yet admitted: limits and order are judged later.
+//! *Invariants:* the ranges of a [`SeriesRow`] are within the bounds of their tables; `labels` is a concatenation of
+//! canonical forms (`model::labels`). Rows are not yet admitted: limits and ordering are checked later.
+//!
+//! *Terms:*
+//! - row: one series, sample, exemplar or metadata record.
+//! - weight: the cost of storing a batch, measured in float samples.
+//!
+//! *Flow:*
+//! 1. The decoder fills a [`Batch`].
+//! 2. The write path may filter it ([`Batch::part_of`]) or split it by weight ([`Batch::parts`]).
+//! 3. [`Batch::clear`] prepares it for reuse.
 //!
 //! *Not here:* wire formats (`ingest::decode`), admission (`ingest::admit`), routing (`ingest::distributor`).
 
@@ -13,76 +22,67 @@ use super::{Histogram, Labels};
 /// One series of a request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeriesRow {
-    /// Its label set within [`Batch::labels`].
+    /// Byte range in [`Batch::labels`].
     pub labels: Range<u32>,
     /// [`series_hash`](super::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    /// Its floats within [`Batch::samples`].
+    /// Index range in [`Batch::samples`].
     pub samples: Range<u32>,
-    /// Its native histograms within [`Batch::histograms`].
+    /// Index range in [`Batch::histograms`].
     pub histograms: Range<u32>,
-    /// Its exemplars within [`Batch::exemplars`].
+    /// Index range in [`Batch::exemplars`].
     pub exemplars: Range<u32>,
 }
 
 /// One float sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SampleRow {
-    /// Timestamp, milliseconds.
+    /// Timestamp in milliseconds.
     pub t: i64,
-    /// Value; NaN bits matter (stale marker).
+    /// The bit pattern of a NaN must be preserved: it may be the stale marker.
     pub v: f64,
-    /// Start (created) timestamp, milliseconds; 0 is none.
+    /// Start (created) timestamp in milliseconds, or 0 if absent.
     pub start: i64,
 }
 
 /// One native histogram sample.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HistogramRow {
-    /// Timestamp, milliseconds.
+    /// Timestamp in milliseconds.
     pub t: i64,
-    /// The histogram.
     pub h: Arc<Histogram>,
-    /// Start (created) timestamp, milliseconds; 0 is none.
+    /// Start (created) timestamp in milliseconds, or 0 if absent.
     pub start: i64,
 }
 
-/// One exemplar.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ExemplarRow {
-    /// Timestamp, milliseconds.
+    /// Timestamp in milliseconds.
     pub t: i64,
-    /// Value.
     pub v: f64,
     /// Labels of the exemplar (not of its series).
     pub labels: Labels,
 }
 
-/// Kind of a metric as its source declares it.
+/// The type of a metric, as declared by its source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(u8)]
 pub enum MetricType {
-    /// Not declared.
+    /// No type was declared.
     #[default]
     Unknown = 0,
-    /// Counter.
     Counter = 1,
-    /// Gauge.
     Gauge = 2,
-    /// Histogram, classic or native.
+    /// A classic or native histogram.
     Histogram = 3,
-    /// Gauge histogram.
     GaugeHistogram = 4,
-    /// Summary.
     Summary = 5,
-    /// Info.
     Info = 6,
-    /// State set.
     StateSet = 7,
 }
 
 impl MetricType {
-    /// The type with this number in remote write (1.0 and 2.0 agree); others read as unknown.
+    /// Converts a remote write enum value (identical in 1.0 and 2.0). Unrecognised values become `Unknown`.
     pub fn from_wire(n: u64) -> Self {
         [
             Self::Unknown,
@@ -99,7 +99,7 @@ impl MetricType {
         .unwrap_or_default()
     }
 
-    /// The word the HTTP API uses.
+    /// The name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -114,46 +114,39 @@ impl MetricType {
     }
 }
 
-/// What a source says about a metric family.
+/// Metadata of one metric family.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct MetadataRow {
-    /// Metric (family) name.
+    /// Name of the metric family.
     pub metric: Arc<str>,
-    /// Declared type.
     pub kind: MetricType,
-    /// Help text.
     pub help: Arc<str>,
-    /// Unit.
     pub unit: Arc<str>,
 }
 
-/// The decoded request. Reused between requests: [`Batch::clear`] keeps the memory.
+/// A decoded write request. Reused between requests: [`Batch::clear`] keeps the allocations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Batch {
-    /// Canonical label sets, one after another.
+    /// Concatenated label sets in canonical form.
     pub labels: String,
     /// Series in the order of the request.
     pub series: Vec<SeriesRow>,
-    /// All floats.
     pub samples: Vec<SampleRow>,
-    /// All native histograms.
     pub histograms: Vec<HistogramRow>,
-    /// All exemplars.
     pub exemplars: Vec<ExemplarRow>,
-    /// All metadata.
     pub metadata: Vec<MetadataRow>,
 }
 
-/// A native histogram takes as much work as so many floats.
+/// The cost of one native histogram, measured in float samples.
 const HISTOGRAM_WEIGHT: usize = 10;
 
 impl Batch {
-    /// How much work it is to store the samples: as many floats.
+    /// The cost of storing the samples, measured in float samples.
     pub fn weight(&self) -> usize {
         self.samples.len() + self.histograms.len() * HISTOGRAM_WEIGHT
     }
 
-    /// The same rows in batches of at most this weight, in their order.
+    /// Splits the rows into batches of at most `max_weight`, preserving their order.
     pub fn parts(&self, most: usize) -> Vec<Self> {
         let (mut parts, mut part) = (Vec::new(), Self::default());
         for row in &self.series {
@@ -169,7 +162,7 @@ impl Batch {
                 part.histograms.extend_from_slice(histograms);
                 part.close_row(self.labels_of(row), row.hash, begin);
             }
-            // After the samples: exemplars need their series.
+            // Exemplars follow the samples, because their series must already exist.
             let begin = part.ends();
             part.exemplars.extend_from_slice(self.exemplars_of(row));
             part.close_row(self.labels_of(row), row.hash, begin);
@@ -183,7 +176,7 @@ impl Batch {
         [self.samples.len(), self.histograms.len(), self.exemplars.len()].map(|end| end as u32)
     }
 
-    /// Makes a series of the rows that came since `begin`, if any did.
+    /// Adds a series for the rows appended since `begin`, unless there are none.
     fn close_row(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
         let end = self.ends();
         if end == begin {
@@ -200,12 +193,12 @@ impl Batch {
         });
     }
 
-    /// The samples and exemplars whose timestamps `keep`, with their series; without metadata.
+    /// Copies the samples and exemplars whose timestamps satisfy `keep`, with their series. Omits metadata.
     pub fn part(&self, keep: impl Fn(i64) -> bool) -> Self {
         self.part_of(|_, float| keep(float.t), |_, histogram| keep(histogram.t), |_, exemplar| keep(exemplar.t))
     }
 
-    /// The floats, histograms and exemplars that are to be kept, with their series; without metadata.
+    /// Copies the floats, histograms and exemplars that satisfy their predicate, with their series. Omits metadata.
     pub fn part_of(
         &self,
         float: impl Fn(&SeriesRow, &SampleRow) -> bool,
@@ -228,7 +221,7 @@ impl Batch {
         self.samples.iter().map(|sample| sample.t).chain(self.histograms.iter().map(|sample| sample.t))
     }
 
-    /// Forgets the request, keeping the memory.
+    /// Removes all rows but keeps the allocations.
     pub fn clear(&mut self) {
         self.labels.clear();
         self.series.clear();

@@ -1,8 +1,9 @@
 //! The buckets of a native histogram with their bounds.
 //!
-//! *Invariants:* buckets come in ascending order of value: negative side, zero bucket, positive side. Index `i` of an
-//! exponential schema `s` ends at `2^(i · 2^-s)`; the bucket before the one for infinities ends at the largest float. Bounds
-//! are those of Prometheus to the last bit, on every platform.
+//! *Invariants:*
+//! - Buckets ascend by value: negative side, zero bucket, positive side.
+//! - In exponential schema `s`, bucket `i` ends at `2^(i · 2^-s)`. The last finite bucket ends at `f64::MAX`.
+//! - Bounds are bit-identical to those of Prometheus on every platform.
 //!
 //! *Not here:* interpolation and arithmetic (`promql`).
 //!
@@ -12,11 +13,11 @@ use std::sync::LazyLock;
 
 use super::{Histogram, Span};
 
-/// Schema with the most buckets.
+/// The schema with the highest resolution.
 const FINEST: i32 = 8;
 
-/// `2^(k/256)/2`, not rounded to the nearest but as Prometheus has them in its tables: products of square roots of
-/// square roots of 2, the largest first. In place of half the largest stands its reciprocal.
+/// `2^(k/256)/2`, with the same rounding errors as the tables in Prometheus. Each entry is a product of repeated square
+/// roots of 2, largest factor first, with `1/√2` in place of `√2/2`.
 static FRACTIONS: LazyLock<[f64; 1 << FINEST]> = LazyLock::new(|| {
     std::array::from_fn(|k| {
         let mut root = std::f64::consts::SQRT_2;
@@ -31,18 +32,15 @@ static FRACTIONS: LazyLock<[f64; 1 << FINEST]> = LazyLock::new(|| {
     })
 });
 
-/// One bucket.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Bucket {
-    /// Lower bound.
     pub lower: f64,
-    /// Upper bound.
     pub upper: f64,
     /// Whether a value equal to the lower bound is inside.
     pub lower_inclusive: bool,
     /// Whether a value equal to the upper bound is inside.
     pub upper_inclusive: bool,
-    /// Observations.
+    /// Number of observations in the bucket.
     pub count: f64,
 }
 
@@ -51,7 +49,7 @@ pub fn exponential_bound(index: i32, schema: i32) -> f64 {
     if schema <= 0 {
         return power_of_two(i64::from(index) << -schema);
     }
-    // The fraction's power first, then exact doublings: neighbouring schemas agree on the bounds they share.
+    // Multiplying the fractional power by a power of two is exact, so schemas agree on their shared bounds.
     let steps = 1 << schema;
     let doublings = power_of_two(i64::from(index.div_euclid(steps)));
     match index.rem_euclid(steps) {
@@ -61,8 +59,7 @@ pub fn exponential_bound(index: i32, schema: i32) -> f64 {
     }
 }
 
-/// `2^exponent`; of exponents beyond the range of floats the first is the largest float, so that finite observations
-/// have a finite bucket.
+/// `2^exponent`, except that `2^1024` becomes `f64::MAX`, so that every finite observation has a finite bucket.
 fn power_of_two(exponent: i64) -> f64 {
     match exponent {
         1024 => f64::MAX,
@@ -71,7 +68,7 @@ fn power_of_two(exponent: i64) -> f64 {
     }
 }
 
-/// All buckets that the spans name, empty ones too, ascending.
+/// All buckets covered by the spans, including empty ones, and the zero bucket unless it is empty. Ascending.
 pub fn buckets(h: &Histogram) -> Vec<Bucket> {
     let mut out = Vec::with_capacity(h.positive.len() + h.negative.len() + 1);
     if h.is_custom() {
@@ -86,7 +83,6 @@ pub fn buckets(h: &Histogram) -> Vec<Bucket> {
     out
 }
 
-/// The zero bucket.
 pub fn zero(h: &Histogram) -> Bucket {
     let (upper, count) = (h.zero_threshold, h.zero_count);
     Bucket { lower: -upper, upper, lower_inclusive: true, upper_inclusive: true, count }
@@ -98,7 +94,7 @@ pub fn negative(h: &Histogram, i: i32, count: f64) -> Bucket {
     Bucket { lower, upper, lower_inclusive: true, upper_inclusive: false, count }
 }
 
-/// The positive bucket with this index, or the custom one.
+/// The positive or custom bucket with this index.
 pub fn positive(h: &Histogram, i: i32, count: f64) -> Bucket {
     if h.is_custom() {
         return custom(h, i, count);
@@ -125,7 +121,7 @@ pub fn indexed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item =
     indexes.zip(counts.iter().copied())
 }
 
-/// Bucket indexes and counts of one side, descending; spans and counts must be of one length.
+/// Bucket indexes and counts of one side, descending. The span lengths must add up to `counts.len()`.
 pub fn reversed<'a>(spans: &'a [Span], counts: &'a [f64]) -> impl Iterator<Item = (i32, f64)> + 'a {
     let mut next = spans.iter().fold(0i32, |at, s| at.saturating_add(s.offset).saturating_add_unsigned(s.length));
     let indexes = spans.iter().rev().flat_map(move |span| {
@@ -150,9 +146,9 @@ mod tests {
         assert_eq!([-1074, -1075].map(|i| exponential_bound(i, 0)), [f64::from_bits(1), 0.0]);
     }
 
-    /// As Prometheus answers them; the nearest floats are others.
+    /// The expected values come from Prometheus, and differ from the correctly rounded ones.
     #[test]
-    #[allow(clippy::approx_constant, reason = "they are no roots of 2 to the last bit, that is the point")]
+    #[allow(clippy::approx_constant, reason = "the values deliberately differ from the exact roots of 2")]
     fn bounds_are_those_of_prometheus_to_the_last_bit() {
         let bounds = [(-1, 1), (1, 1), (-3, 2), (-1, 2), (-2, 3), (-250, 8), (-186, 8), (-106, 8), (-1, 8)];
         assert_eq!(

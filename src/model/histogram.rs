@@ -1,32 +1,30 @@
 //! A native histogram sample: exponential or custom buckets, integer or float.
 //!
-//! *Invariants:* see [`Histogram::validate`]. Integer histograms keep their counts as `f64` too: exact up to 2⁵³, and
-//! larger counts are refused at the door.
+//! *Invariants:* see [`Histogram::validate`]. Integer histograms also store their counts as `f64`, which is exact up to
+//! 2⁵³. Larger counts are rejected at ingestion.
 //!
-//! *Not here:* arithmetic, quantiles, reset detection (`promql::histogram`), packing (`chunk::histogram`).
+//! *Not here:* arithmetic, quantiles, reset detection (`promql::histogram`), encoding (`chunk::histogram`).
 //!
 //! Source: Prometheus native histograms specification (schemas −4..=8 exponential, −53 custom buckets).
 
 /// Schema number of histograms with custom buckets (NHCB).
 pub const CUSTOM_BUCKETS_SCHEMA: i32 = -53;
 
-/// What is known about a counter reset between the previous histogram and this one.
+/// Whether a counter reset occurred between the previous histogram and this one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(u8)]
 pub enum ResetHint {
-    /// Nothing: compare with the previous one.
+    /// The reader must compare with the previous histogram.
     #[default]
     Unknown = 0,
-    /// A reset happened.
     Reset = 1,
-    /// None happened.
     NotReset = 2,
-    /// A gauge histogram: resets mean nothing.
+    /// A gauge histogram, to which resets do not apply.
     Gauge = 3,
 }
 
 impl ResetHint {
-    /// The hint with this number on the wire and in chunks; unknown numbers read as [`ResetHint::Unknown`].
+    /// Converts the number used on the wire and in chunks. Unrecognised numbers become [`ResetHint::Unknown`].
     pub fn from_u8(n: u8) -> Self {
         match n {
             1 => Self::Reset,
@@ -42,26 +40,25 @@ impl ResetHint {
 pub struct Span {
     /// Gap to the previous span; for the first span the index of its first bucket.
     pub offset: i32,
-    /// Number of buckets.
+    /// Number of buckets in the span.
     pub length: u32,
 }
 
-/// One native histogram. Bucket counts are absolute (not deltas), one per bucket named by the spans.
+/// One native histogram. Bucket counts are absolute (not deltas), one per bucket covered by the spans.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Histogram {
-    /// Whether it was sent with integer counts.
+    /// Whether the histogram was sent with integer counts.
     pub integer: bool,
     /// Bucket schema: −4..=8 exponential, −53 custom.
     pub schema: i32,
-    /// Reset hint.
     pub reset_hint: ResetHint,
-    /// Width of the zero bucket, one side.
+    /// The zero bucket covers `-zero_threshold..=zero_threshold`.
     pub zero_threshold: f64,
     /// Observations in the zero bucket.
     pub zero_count: f64,
-    /// All observations.
+    /// Total number of observations.
     pub count: f64,
-    /// Sum of all observations; the stale marker here makes the whole sample one.
+    /// Sum of all observations. If it is the stale marker, the sample is a stale marker.
     pub sum: f64,
     /// Spans of the positive side.
     pub positive_spans: Vec<Span>,
@@ -76,7 +73,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Whether the buckets are custom ones.
+    /// Whether the histogram has custom buckets (NHCB).
     pub fn is_custom(&self) -> bool {
         self.schema == CUSTOM_BUCKETS_SCHEMA
     }
@@ -86,8 +83,7 @@ impl Histogram {
         super::is_stale(self.sum)
     }
 
-    /// Whether two histograms are the same observation: what is known about counter resets between them and others does not
-    /// count.
+    /// Whether two histograms are equal, ignoring their reset hints. All stale markers are equal.
     pub fn is_same_observation(&self, other: &Self) -> bool {
         if self.is_stale() || other.is_stale() {
             return self.is_stale() && other.is_stale();
@@ -105,14 +101,14 @@ impl Histogram {
             && self.custom_values == other.custom_values
     }
 
-    /// Heap bytes held, the struct itself included.
+    /// Heap size in bytes, including the struct itself.
     pub fn heap_bytes(&self) -> usize {
         size_of::<Self>()
             + 8 * (self.positive_spans.capacity() + self.negative_spans.capacity())
             + 8 * (self.positive.capacity() + self.negative.capacity() + self.custom_values.capacity())
     }
 
-    /// Checks what a sender must keep; the error says what is wrong.
+    /// Checks that schema, spans, bounds and counts are consistent. The error describes the first violation.
     pub fn validate(&self) -> Result<(), String> {
         if !(-4..=8).contains(&self.schema) && !self.is_custom() {
             return Err(format!("histogram has an unknown schema {}", self.schema));
@@ -144,7 +140,7 @@ impl Histogram {
         Ok(())
     }
 
-    /// Integer histograms: buckets add up to the count, or to less where NaN was observed.
+    /// The buckets of an integer histogram must add up to `count`. They may add up to less if NaN was observed.
     fn validate_total(&self) -> Result<(), String> {
         if !self.integer || self.is_stale() {
             return Ok(());

@@ -1,24 +1,24 @@
-//! Identities that cannot be mixed up.
+//! Identifiers, as distinct types so that they cannot be confused.
 //!
 //! *Invariants:* a [`TenantId`] is safe as one segment of an object key; node ids are never reused.
 //!
-//! *Not here:* who maps what to whom (`meta`).
+//! *Not here:* the shard map and replica placement (`meta`).
 
 use std::fmt;
 use std::sync::Arc;
 
-/// Most bytes a tenant's name may have.
+/// Maximum length of a tenant's name.
 pub const TENANT_MAX_BYTES: usize = 150;
 
-/// The tenant of requests that name none.
+/// The default tenant, for requests without a tenant id.
 pub const ANONYMOUS: &str = "anonymous";
 
-/// A tenant's name: 1..=150 of `[A-Za-z0-9!_.*'()-]`, not `.`, not `..`, not reserved (`__…`).
+/// A tenant's name: 1 to 150 characters from `[A-Za-z0-9!_.*'()-]`. `.`, `..` and the prefix `__` are reserved.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TenantId(Arc<str>);
 
 impl TenantId {
-    /// Checks a name; the error says what is wrong with it.
+    /// Validates a name. The error explains why it is invalid.
     pub fn new(name: &str) -> Result<Self, String> {
         if name.is_empty() || name.len() > TENANT_MAX_BYTES {
             return Err(format!("tenant id must have 1 to {TENANT_MAX_BYTES} bytes, has {}", name.len()));
@@ -33,12 +33,11 @@ impl TenantId {
         Ok(Self(Arc::from(name)))
     }
 
-    /// The tenant of requests that name none.
+    /// The default tenant, for requests without a tenant id.
     pub fn anonymous() -> Self {
         Self(Arc::from(ANONYMOUS))
     }
 
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -76,7 +75,7 @@ id!(
     ShardId(u32)
 );
 id!(
-    /// A machine in the cluster; given once, never again.
+    /// A node in the cluster; never reused.
     NodeId(u64)
 );
 id!(
@@ -88,29 +87,33 @@ id!(
     SeriesId(u32)
 );
 
-/// Name of a block: `<epoch>-<shard>-<window start, ms>-<flush sequence>`, `compact-<period start, ms>-<sequence>-<part>` or
-/// `history-<node>-<start, ms>-<sequence>`, in the bucket followed by a hash of its bytes.
+/// The name of a block, in one of three forms:
+/// - `<epoch>-<shard>-<window start, ms>-<flush sequence>`
+/// - `compact-<period start, ms>-<sequence>-<part>`
+/// - `history-<node>-<start, ms>-<sequence>`
+///
+/// In the bucket, a content hash is appended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlockName(pub Arc<str>);
 
 impl BlockName {
-    /// The name of what `shard` flushed as its `sequence`-th.
+    /// Names the block written by flush number `sequence` of `shard`.
     pub fn of_flush(epoch: Epoch, shard: ShardId, window_start: i64, sequence: u64) -> Self {
         Self(format!("{epoch}-{shard:03}-{window_start}-{sequence:08}", shard = shard.0).into())
     }
 
-    /// The name of the block from `start` on that `node` made of history, for its `sequence`-th commit.
+    /// Names the history block that begins at `start` and belongs to commit number `sequence` of `node`.
     pub fn of_history(node: NodeId, sequence: u64, start: i64) -> Self {
         Self(format!("history-{node}-{start}-{sequence:08}").into())
     }
 
-    /// The name of part `part` of what a tenant's `sequence`-th compaction made.
+    /// Names output block `part` of a tenant's compaction number `sequence`.
     pub fn of_compaction(start: i64, sequence: u64, part: usize) -> Self {
         Self(format!("compact-{start}-{sequence:08}-{part}").into())
     }
 
-    /// The name in the bucket of a block whose bytes have this hash. Nobody ever writes anything else there: neither another
-    /// leader, which may cut the block differently, nor a request that takes effect late.
+    /// Appends the content hash to form the name in the bucket. As a result, neither a delayed upload nor another
+    /// leader, which may lay out the block differently, can overwrite the block with different content.
     pub fn stored(&self, bytes: u64) -> Self {
         Self(format!("{self}-{bytes:016x}").into())
     }

@@ -1,13 +1,19 @@
 //! A label set: one immutable string of length-prefixed names and values, sorted by name.
 //!
-//! *Invariants:* names are unique, sorted by bytes, not empty; values are not empty (an empty value is an absent label).
-//! Two equal label sets have equal bytes, so equality, hashing and the stable series hash work on the bytes alone.
+//! *Invariants:* names are unique, non-empty and sorted bytewise; values are non-empty (an empty value means an absent
+//! label). Equal label sets have equal bytes, so equality, hashing and the stable series hash need only the bytes.
 //!
-//! *Not here:* which label sets are admitted (`ingest::admit`), interning (`head`).
+//! *Terms:*
+//! - part: a label name or value.
+//! - canonical form: `len(name) name len(value) value` for each label in order. A length below 127 takes one byte; any
+//!   other is the byte 127 followed by five base-128 digits, most significant first. All length bytes are ASCII, so the
+//!   form is valid UTF-8 and can be stored in an `Arc<str>` without unsafe code.
 //!
-//! The *canonical form* is, for each label in order, `len(name) name len(value) value`. A length below 127 is one byte;
-//! a longer one is the byte 127 and five base-128 digits, highest first. All length bytes are ASCII, so the whole is
-//! valid UTF-8 and lives in an `Arc<str>` without unsafe code.
+//! *Flow:*
+//! 1. [`LabelsBuilder`] or [`push_canonical`] writes the canonical form.
+//! 2. [`series_hash`] hashes it, and [`LabelIter`] reads it without copying.
+//!
+//! *Not here:* label limits (`ingest::admit`), interning (`head`).
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -18,7 +24,7 @@ use xxhash_rust::xxh3;
 /// The label that holds the metric name.
 pub const METRIC_NAME: &str = "__name__";
 
-/// Name of the label that says whose something is, where several tenants meet.
+/// The label that identifies the tenant in federated query results and in alert notifications.
 pub const TENANT_LABEL: &str = "__tenant_id__";
 
 const LONG: u8 = 127;
@@ -39,7 +45,7 @@ impl Labels {
         Self(Arc::from(""))
     }
 
-    /// A label set of the given pairs, in any order; of equal names the last wins, empty values are left out.
+    /// Builds a label set from pairs in any order. The last duplicate of a name wins, and empty values are dropped.
     pub fn from_pairs<N: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (N, V)>) -> Self {
         let mut builder = LabelsBuilder::new();
         for (name, value) in pairs {
@@ -48,14 +54,13 @@ impl Labels {
         builder.build()
     }
 
-    /// Takes bytes already in canonical form, checking that they are.
+    /// Validates and copies a label set that is already in canonical form.
     ///
     /// Returns `None` when lengths do not add up, names are not strictly ascending or a part is empty.
     pub fn from_canonical(bytes: &str) -> Option<Self> {
         is_canonical(bytes).then(|| Self(Arc::from(bytes)))
     }
 
-    /// The canonical form.
     pub fn canonical(&self) -> &str {
         &self.0
     }
@@ -65,12 +70,12 @@ impl Labels {
         LabelIter { rest: &self.0 }
     }
 
-    /// The value of `name`, or `""` when the label is absent, as PromQL reads it.
+    /// The value of `name`, or `""` if the label is absent, as in PromQL.
     pub fn get(&self, name: &str) -> &str {
         self.iter().find(|(n, _)| *n == name).map_or("", |(_, v)| v)
     }
 
-    /// Whether the label `name` is there.
+    /// Whether the label `name` is present.
     pub fn has(&self, name: &str) -> bool {
         self.iter().any(|(n, _)| n == name)
     }
@@ -80,7 +85,7 @@ impl Labels {
         self.get(METRIC_NAME)
     }
 
-    /// Number of labels.
+    /// Counts the labels, in linear time.
     pub fn len(&self) -> usize {
         self.iter().count()
     }
@@ -95,21 +100,21 @@ impl Labels {
         LabelsBuilder { pairs: self.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect() }
     }
 
-    /// Heap bytes held by this label set (shared by its clones), as many as the allocator takes for it.
+    /// Heap size in bytes, rounded up to the allocator's size class. Clones share this memory.
     pub fn heap_bytes(&self) -> usize {
         allocated(self.0.len() + 2 * size_of::<usize>())
     }
 }
 
-/// What jemalloc takes for a request: it has four sizes between one power of two and the next. For long labels that is up
-/// to a quarter more, which is what a budget is there for.
+/// Rounds up to a jemalloc size class; there are four per power of two. This adds up to 25% for long labels, which
+/// memory budgets must account for.
 fn allocated(bytes: usize) -> usize {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16))
 }
 
 /// The stable series hash: XXH3-64 of the canonical form, seeded with XXH3-64 of the tenant's name.
 ///
-/// It decides the shard and is stored in blocks, so it never changes.
+/// The hash selects the shard and is stored in blocks, so it must never change.
 pub fn series_hash(tenant: &str, canonical: &str) -> u64 {
     series_hash_seeded(tenant_seed(tenant), canonical)
 }
@@ -119,12 +124,12 @@ pub fn tenant_seed(tenant: &str) -> u64 {
     xxh3::xxh3_64(tenant.as_bytes())
 }
 
-/// [`series_hash`] for many series of one tenant, whose [`tenant_seed`] is passed.
+/// [`series_hash`] with a precomputed [`tenant_seed`], for hashing many series of one tenant.
 pub fn series_hash_seeded(seed: u64, canonical: &str) -> u64 {
     xxh3::xxh3_64_with_seed(canonical.as_bytes(), seed)
 }
 
-/// Appends one label to a buffer in canonical form; the caller keeps the order of names.
+/// Appends one label in canonical form. The caller must append labels in order of name.
 pub fn push_canonical(buf: &mut String, name: &str, value: &str) {
     push_part(buf, name);
     push_part(buf, value);
@@ -139,14 +144,14 @@ fn push_part(buf: &mut String, part: &str) {
     buf.push_str(part);
 }
 
-/// The length in front of a part in canonical form that has 127 bytes or more (a shorter one has its length as one byte).
+/// The length prefix for a name or value of 127 bytes or more. Shorter parts have a one-byte prefix.
 pub fn long_length(len: usize) -> [u8; 6] {
     let digit = |shift: u32| ((len >> shift) & 0x7f) as u8;
     [LONG, digit(28), digit(21), digit(14), digit(7), digit(0)]
 }
 
-/// Splits one part off; `None` at the end or on malformed input (a long length for a short part is malformed: there is
-/// one form per label set).
+/// Splits off the first part. Returns `None` at the end or on malformed input. A long prefix on a short part is
+/// malformed, because each label set has exactly one encoding.
 fn split_part(rest: &str) -> Option<(&str, &str)> {
     let bytes = rest.as_bytes();
     let first = *bytes.first()?;
@@ -167,7 +172,7 @@ fn split_part(rest: &str) -> Option<(&str, &str)> {
     Some((rest.get(at..end)?, rest.get(end..)?))
 }
 
-/// Whether a text is a label set in canonical form.
+/// Whether a string is a label set in canonical form.
 pub fn is_canonical(mut rest: &str) -> bool {
     let mut last = "";
     while !rest.is_empty() {
@@ -207,7 +212,7 @@ impl<'a> Iterator for LabelIter<'a> {
 }
 
 impl Ord for Labels {
-    /// Label by label: first the name, then the value; a prefix sorts before the longer set.
+    /// Compares label by label, name before value. A prefix sorts before the longer set.
     fn cmp(&self, other: &Self) -> Ordering {
         if Arc::ptr_eq(&self.0, &other.0) {
             return Ordering::Equal;
@@ -223,7 +228,7 @@ impl PartialOrd for Labels {
 }
 
 impl fmt::Display for Labels {
-    /// As Prometheus prints it: `name{a="b"}`, `{a="b"}`, `{}`; unusual names quoted.
+    /// Formats like Prometheus: `name{a="b"}`, `{a="b"}`, `{}`. Names outside the legacy character set are quoted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let metric = self.metric();
         let bare = is_legacy_metric_name(metric);
@@ -289,7 +294,7 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// Bytes as [`Quoted`] shows texts, those that are no UTF-8 as `\xff`.
+/// Quotes bytes like [`Quoted`], escaping invalid UTF-8 in the form `\xff`.
 pub fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -301,9 +306,9 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
     out
 }
 
-/// Whether a character is a letter, mark, number, punctuation or symbol rather than a control, a format or a space.
+/// Whether `c` is a letter, mark, number, punctuation or symbol, rather than a control, format or space character.
 fn is_printable(c: char) -> bool {
-    // Behind another character `escape_debug` escapes just those that are not.
+    // After the first character of a string, `escape_debug` escapes only unprintable characters.
     let text: String = ['a', c].iter().collect();
     text.escape_debug().nth(1) == Some(c)
 }
@@ -329,7 +334,6 @@ pub struct LabelsBuilder {
 }
 
 impl LabelsBuilder {
-    /// An empty builder.
     pub fn new() -> Self {
         Self::default()
     }
@@ -346,7 +350,6 @@ impl LabelsBuilder {
         self
     }
 
-    /// Removes `name`.
     pub fn remove(&mut self, name: &str) -> &mut Self {
         self.pairs.retain(|(n, _)| n != name);
         self

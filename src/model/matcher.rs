@@ -2,7 +2,16 @@
 //!
 //! *Invariants:* an absent label is matched as `""`.
 //!
-//! *Not here:* the language of patterns (`model::regexp`), postings (`head`), pruning (`block`).
+//! *Terms:*
+//! - pattern: the regular expression of a `=~` or `!~` matcher.
+//! - literals: the finite set of values that a matcher accepts, which an index can look up without a scan.
+//!
+//! *Flow:*
+//! 1. [`Matcher::new`] checks the pattern's length and compiles it.
+//! 2. [`Matcher::until`] makes matching cancellable.
+//! 3. Storage looks up [`Matcher::literals`], or tests each value with [`Matcher::matches`].
+//!
+//! *Not here:* pattern syntax (`model::regexp`), postings (`head`), pruning (`block`).
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,7 +19,7 @@ use std::sync::Arc;
 use super::labels::{LabelIter, Quoted, is_legacy_label_name};
 use super::regexp::{Pattern, check_length};
 
-/// How a matcher compares.
+/// The comparison operator of a matcher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MatchOp {
     /// `=`
@@ -24,7 +33,7 @@ pub enum MatchOp {
 }
 
 impl MatchOp {
-    /// As written in a selector.
+    /// The operator as written in a selector.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Equal => "=",
@@ -34,21 +43,20 @@ impl MatchOp {
         }
     }
 
-    /// `!=` and `!~`.
+    /// Whether the operator is `!=` or `!~`.
     pub fn is_negative(self) -> bool {
         matches!(self, Self::NotEqual | Self::NotRegex)
     }
 }
 
-/// Whether whoever asked wants no answer any more.
+/// A cancellation check: returns true once the caller no longer needs the result.
 pub type Stopped = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// One condition on one label.
 #[derive(Clone)]
 pub struct Matcher {
-    /// Label name.
+    /// Name of the label to match.
     pub name: Arc<str>,
-    /// Comparison.
     pub op: MatchOp,
     /// Value or pattern as written.
     pub value: Arc<str>,
@@ -57,7 +65,7 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    /// A matcher of a client; fails for a pattern that is too long or none (the message is Go's).
+    /// Builds a matcher from client input. Fails if the pattern is too long or invalid; syntax errors use Go's wording.
     pub fn new(name: &str, op: MatchOp, value: &str) -> Result<Self, String> {
         if matches!(op, MatchOp::Regex | MatchOp::NotRegex) {
             check_length(value)?;
@@ -65,7 +73,8 @@ impl Matcher {
         Self::accepted(name, op, value)
     }
 
-    /// A matcher that another node has accepted, perhaps one of an earlier release: its pattern may have any length.
+    /// Builds a matcher that another node has already accepted. Skips the length check, because that node may run an
+    /// earlier release.
     pub fn accepted(name: &str, op: MatchOp, value: &str) -> Result<Self, String> {
         let pattern = match op {
             MatchOp::Regex | MatchOp::NotRegex => Some(Arc::new(Pattern::new(value).map_err(|e| e.to_string())?)),
@@ -74,23 +83,23 @@ impl Matcher {
         Ok(Self { name: Arc::from(name), op, value: Arc::from(value), pattern, stopped: None })
     }
 
-    /// `name="value"`.
+    /// Builds the matcher `name="value"`.
     pub fn equal(name: &str, value: &str) -> Self {
         Self { name: Arc::from(name), op: MatchOp::Equal, value: Arc::from(value), pattern: None, stopped: None }
     }
 
-    /// A copy that gives up: a pattern may take its time with each of a million values. Once `stopped` says so its pattern
-    /// matches anything or nothing, and whoever asked has to look there too before what was found is used.
+    /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once `stopped`
+    /// returns true, pattern results are meaningless, so the caller must check `stopped` before using them.
     pub fn until(&self, stopped: &Stopped) -> Self {
         Self { stopped: Some(Arc::clone(stopped)), ..self.clone() }
     }
 
-    /// Bytes its compiled pattern takes, and may come to take while it is used.
+    /// Heap size of the compiled pattern in bytes, including the cache that it may allocate while matching.
     pub fn pattern_bytes(&self) -> usize {
         self.pattern.as_ref().map_or(0, |p| p.heap_bytes())
     }
 
-    /// Whether a label value (`""` where absent) fulfils the condition.
+    /// Whether a label value matches. Pass `""` for an absent label.
     pub fn matches(&self, value: &str) -> bool {
         match self.op {
             MatchOp::Equal => *self.value == *value,
@@ -100,12 +109,12 @@ impl Matcher {
         }
     }
 
-    /// Whether a series without the label fulfils the condition.
+    /// Whether a series without the label matches.
     pub fn matches_empty(&self) -> bool {
         self.matches("")
     }
 
-    /// For a positive matcher that accepts only a known list of values: that list.
+    /// The accepted values, if the matcher is positive and accepts only a known finite set.
     pub fn literals(&self) -> Option<Vec<&str>> {
         match self.op {
             MatchOp::Equal => Some(vec![&self.value]),
@@ -114,7 +123,7 @@ impl Matcher {
         }
     }
 
-    /// Whether every series fulfils the condition (`=~".*"`).
+    /// Whether every series matches (`=~".*"`).
     pub fn matches_everything(&self) -> bool {
         self.op == MatchOp::Regex && self.pattern.as_ref().is_some_and(|p| p.matches_everything())
     }
@@ -127,7 +136,7 @@ impl Matcher {
     }
 }
 
-/// Whether a label set in canonical form fulfils all matchers.
+/// Whether a label set in canonical form satisfies all matchers.
 pub fn all_match(matchers: &[Matcher], canonical: &str) -> bool {
     matchers.iter().all(|m| {
         let value = LabelIter::over(canonical).find(|(n, _)| **n == *m.name).map_or("", |(_, v)| v);
@@ -190,7 +199,7 @@ mod tests {
         let long = "a".repeat(2 << 20);
         assert!(Matcher::new("a", MatchOp::NotRegex, &long).unwrap_err().contains("2097152 bytes"));
         assert!(Matcher::accepted("a", MatchOp::Regex, &long).unwrap().matches(&long));
-        assert!(Matcher::new("a", MatchOp::Equal, &long).is_ok(), "no pattern");
+        assert!(Matcher::new("a", MatchOp::Equal, &long).is_ok(), "only patterns have a length limit");
     }
 
     #[test]

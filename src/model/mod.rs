@@ -1,9 +1,19 @@
-//! The words of the field as plain data: labels, samples, histograms, matchers, time, identities, decoded batches.
+//! The core data types: labels, samples, histograms, matchers, time, ids and decoded batches.
 //!
-//! *Invariants:* every type is a value: no clock, no I/O, no interior mutability. Timestamps are milliseconds since the
-//! Unix epoch (`i64`), durations milliseconds too unless the name says otherwise.
+//! *Invariants:* every type is a plain value, without clock, I/O or interior mutability. Timestamps are milliseconds
+//! since the Unix epoch (`i64`). Durations are milliseconds unless their name gives another unit.
 //!
-//! *Not here:* how samples are packed (`chunk`), kept (`head`, `block`) or evaluated (`promql`).
+//! *Terms:*
+//! - canonical form: the unique string encoding of a label set ([`labels`]).
+//! - batch: the decoded contents of one write request.
+//! - stale marker: the NaN bit pattern that marks the end of a series.
+//! - sight: the time range, and the windows within it, that a query reads.
+//!
+//! *Flow:*
+//! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].
+//! - A query selects series with [`Matcher`]s and samples with a [`Sight`], and receives [`Labels`] and [`Columns`].
+//!
+//! *Not here:* how samples are compressed (`chunk`), stored (`head`, `block`) or evaluated (`promql`).
 
 pub mod batch;
 pub mod buckets;

@@ -1,17 +1,17 @@
-//! Floats as text, digit for digit as Go's `strconv` and `fmt` write them, and read as they read them.
+//! Float formatting and parsing, identical to Go's `strconv` and `fmt`.
 //!
-//! *Invariants:* the shortest forms read back as the same float. NaN is `NaN`, infinities `+Inf` and `-Inf`.
+//! *Invariants:* the shortest forms parse back to the same float. Special values print as `NaN`, `+Inf` and `-Inf`.
 //!
-//! *Not here:* reading numbers of queries (`promql::literal`).
+//! *Not here:* number literals in queries (`promql::literal`).
 
 use std::borrow::Cow;
 
-/// Decimal without exponent, shortest (`FormatFloat(v, 'f', -1, 64)`).
+/// The shortest decimal without an exponent (`FormatFloat(v, 'f', -1, 64)`).
 pub fn format_f(v: f64) -> String {
     special(v).map_or_else(|| plain(v), str::to_owned)
 }
 
-/// Shortest, with an exponent below 1e-6 and from 1e21: sample values in JSON answers.
+/// The shortest decimal, with an exponent below 1e-6 and from 1e21 upwards. Used for sample values in JSON responses.
 pub fn format_json(v: f64) -> String {
     let magnitude = v.abs();
     if magnitude != 0. && magnitude.is_finite() && !(1e-6..1e21).contains(&magnitude) {
@@ -20,14 +20,14 @@ pub fn format_json(v: f64) -> String {
     format_f(v)
 }
 
-/// Shortest, with an exponent below 1e-4 and from 1e6 (`%v`, `%g`, `FormatFloat(v, 'g', -1, 64)`).
+/// The shortest decimal, with an exponent below 1e-4 and from 1e6 upwards (`%v`, `%g`, `FormatFloat(v, 'g', -1, 64)`).
 pub fn format_g(v: f64) -> String {
     if let Some(text) = special(v) {
         return text.to_owned();
     }
     let scientific = scientific(v);
     let (_, exponent) = split_exponent(&scientific);
-    // Whatever the number of digits, Go decides as if six had been asked for.
+    // Go chooses the notation as if the precision were 6, regardless of the number of digits.
     if !(-4..6).contains(&exponent) { exponent_form(&scientific) } else { plain(v) }
 }
 
@@ -63,11 +63,11 @@ fn scientific(v: f64) -> String {
     even_of_tie(v, text, |v| format!("{v:.decimals$e}"))
 }
 
-/// Where two shortest decimals are equally near, Rust writes the greater and Go the one with the even last digit, as
-/// `exact` rounds: 29.8023223876953125 is `29.802322387695312`.
+/// Breaks a tie between two equally close shortest decimals. Rust picks the greater; Go and `exact` round to even, so
+/// 29.8023223876953125 becomes `29.802322387695312`.
 fn even_of_tie(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> String {
-    // The float is such a decimal and half a digit, at most 18 digits in all: not more than 25 of them are binary
-    // fractions. Decimals of 15 digits are further apart than floats.
+    // A tied float is exactly the shortest decimal plus half a unit in the last place. It has at most 18 digits, and so
+    // at most 25 fractional bits. Decimals of 15 digits cannot tie: they are further apart than floats.
     const FRACTIONS: f64 = (1u64 << 25) as f64;
     if shortest.len() < 17 || (v * FRACTIONS).fract() != 0.0 || v.fract() == 0.0 {
         return shortest;
@@ -76,8 +76,7 @@ fn even_of_tie(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> Strin
     if even.parse() == Ok(v) { even } else { shortest }
 }
 
-/// The number a text stands for, where it is finite (`strconv.ParseFloat`): also hexadecimal, `0x1p4`, and with
-/// underscores between digits.
+/// Parses a finite number like `strconv.ParseFloat`. Accepts hexadecimal (`0x1p4`) and underscores between digits.
 pub fn parse_float(text: &str) -> Option<f64> {
     let (negative, number) = match text.split_at_checked(1) {
         Some(("-", rest)) => (true, rest),
@@ -94,7 +93,7 @@ pub fn parse_float(text: &str) -> Option<f64> {
     v.is_finite().then_some(if negative { -v } else { v })
 }
 
-/// The digits alone; `None` if an underscore stands anywhere but between two of them. The prefix `0x` counts as one.
+/// Removes underscores. Returns `None` unless each is between two digits; the prefix `0x` counts as a digit.
 fn without_underscores(text: &str, hexadecimal: bool) -> Option<Cow<'_, str>> {
     if !text.contains('_') {
         return Some(Cow::Borrowed(text));
@@ -106,11 +105,11 @@ fn without_underscores(text: &str, hexadecimal: bool) -> Option<Cow<'_, str>> {
     (0..bytes.len()).all(fits).then(|| Cow::Owned(text.replace('_', "")))
 }
 
-/// Reads `1.8p-3`: hexadecimal digits and an exponent of two, which must be there.
+/// Parses a hexadecimal mantissa and a mandatory binary exponent, such as `1.8p-3`.
 fn parse_hexadecimal(text: &str) -> Option<f64> {
     let (mantissa, exponent) = text.split_once(['p', 'P'])?;
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    // Beyond this floats end anyway.
+    // The clamp is far outside the exponent range of `f64`.
     let mut exponent = exponent.parse::<i64>().ok()?.clamp(-100_000, 100_000) - 4 * fraction.len() as i64;
     let mut bits = 0u64;
     for digit in whole.chars().chain(fraction.chars()) {
@@ -118,7 +117,7 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
         if bits >> 60 == 0 {
             bits = bits << 4 | digit;
         } else {
-            // Digits beyond the 64th bit only say on which side of a tie the number lies.
+            // Digits beyond 64 bits only break rounding ties (sticky bit).
             bits |= u64::from(digit != 0);
             exponent += 4;
         }
@@ -142,7 +141,7 @@ fn split_exponent(scientific: &str) -> (&str, i32) {
     (mantissa, exponent.parse().unwrap_or(0))
 }
 
-/// `1e9` to `1e+09`.
+/// Converts Rust's `1e9` to Go's `1e+09`.
 fn exponent_form(scientific: &str) -> String {
     let (mantissa, exponent) = split_exponent(scientific);
     let sign = if exponent < 0 { '-' } else { '+' };
@@ -181,12 +180,12 @@ mod tests {
 
     #[test]
     fn ties_of_the_shortest_decimals_go_to_the_even_digit() {
-        // 5^25/10^16 and half of it: exactly between two decimals that both read back (Go's `ryuFtoaShortest`).
+        // 5^25/10^16 and half of it lie midway between two decimals that both round-trip (Go's `ryuFtoaShortest`).
         let (v, half) = (29.802_322_387_695_313, 14.901_161_193_847_656);
         assert_eq!((format_f(v), format_f(-v)), ("29.802322387695312".into(), "-29.802322387695312".into()));
         assert_eq!((format_g(v), format_json(v)), ("29.802322387695312".into(), "29.802322387695312".into()));
         assert_eq!(format_f(half), "14.901161193847656");
-        // 2^-24: with an exponent.
+        // 2^-24 is printed with an exponent.
         assert_eq!(format_json(5.960_464_477_539_063e-8), "5.960464477539063e-08");
         for i in 0..100_000u32 {
             let v = f64::from(i) * 29.802_322_387_695_313 / 4096.0;

@@ -1,17 +1,16 @@
-//! Samples and exemplars, and the columns in which decoded samples of one series travel.
+//! Samples, exemplars, and the columnar form of a series' decoded samples.
 //!
 //! *Invariants:* in [`Columns`] timestamps ascend strictly; a timestamp carries either a float or a histogram.
 //!
-//! *Not here:* packing (`chunk`), evaluation (`promql`).
+//! *Not here:* compression (`chunk`), evaluation (`promql`).
 
 use std::sync::Arc;
 
 use super::{Histogram, Labels};
 
-/// Bits of the NaN that marks a series as gone (Prometheus `value.StaleNaN`).
+/// The NaN bit pattern that marks the end of a series (Prometheus `value.StaleNaN`).
 pub const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
 
-/// The stale marker.
 pub fn stale_nan() -> f64 {
     f64::from_bits(STALE_NAN_BITS)
 }
@@ -26,22 +25,21 @@ pub fn is_stale(v: f64) -> bool {
 pub struct Exemplar {
     /// Labels of the exemplar itself (`trace_id` and the like), not of its series.
     pub labels: Labels,
-    /// Observed value.
     pub value: f64,
     /// Timestamp in milliseconds.
     pub t: i64,
 }
 
-/// Samples of one series, column by column, in order of time.
+/// The samples of one series in columnar form, sorted by time.
 ///
-/// `values[i]` belongs to `timestamps[i]`. Where sample `i` is a histogram, `values[i]` is the histogram's `sum` and
-/// `histograms` holds `(i, histogram)`, ascending by `i`. `starts` is empty when no sample has a start timestamp,
-/// else of the same length, 0 meaning none.
+/// `values[i]` belongs to `timestamps[i]`. If sample `i` is a histogram, `values[i]` is its `sum` and `histograms`
+/// holds `(i, histogram)`, sorted by `i`. `starts` is empty if no sample has a start timestamp. Otherwise it has one
+/// element per sample, and 0 means absent.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Columns {
     /// Milliseconds since the epoch, strictly ascending.
     pub timestamps: Vec<i64>,
-    /// Float values (a histogram's `sum` at its place, so that stale markers are seen in one column).
+    /// Float values, or the `sum` of a histogram, so that all stale markers appear in one column.
     pub values: Vec<f64>,
     /// Histograms by sample index.
     pub histograms: Vec<(u32, Arc<Histogram>)>,
@@ -50,17 +48,15 @@ pub struct Columns {
 }
 
 impl Columns {
-    /// Number of samples.
     pub fn len(&self) -> usize {
         self.timestamps.len()
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.timestamps.is_empty()
     }
 
-    /// Forgets all samples, keeping the memory.
+    /// Removes all samples but keeps the allocations.
     pub fn clear(&mut self) {
         self.timestamps.clear();
         self.values.clear();
@@ -68,13 +64,13 @@ impl Columns {
         self.starts.clear();
     }
 
-    /// Appends all samples of `piece`, which are later than these.
+    /// Appends all samples of `other`, which must be newer than the existing samples.
     pub fn append(&mut self, piece: &Columns) {
         self.timestamps.extend_from_slice(&piece.timestamps);
         self.append_values(piece);
     }
 
-    /// As [`Columns::append`] where the timestamps of `piece` are here already.
+    /// Like [`Columns::append`], when the timestamps of `other` have already been appended.
     pub fn append_values(&mut self, piece: &Columns) {
         let base = self.values.len();
         self.values.extend_from_slice(&piece.values);
@@ -101,7 +97,7 @@ impl Columns {
         self.push_float(t, h.sum);
     }
 
-    /// Gives the newest sample a start timestamp (milliseconds; 0 is none).
+    /// Sets the start timestamp of the newest sample, in milliseconds; 0 means absent.
     pub fn set_last_start(&mut self, start: i64) {
         if start == 0 && self.starts.is_empty() {
             return;
@@ -117,13 +113,12 @@ impl Columns {
         self.starts.get(i).copied().unwrap_or(0)
     }
 
-    /// The histogram of sample `i`, if it is one (binary search).
+    /// Finds the histogram of sample `i` by binary search. Returns `None` for a float sample.
     pub fn histogram(&self, i: usize) -> Option<&Arc<Histogram>> {
         let at = self.histograms.binary_search_by_key(&(i as u32), |(n, _)| *n).ok()?;
         Some(&self.histograms[at].1)
     }
 
-    /// Heap bytes held.
     pub fn heap_bytes(&self) -> usize {
         8 * (self.timestamps.capacity() + self.values.capacity() + self.starts.capacity())
             + 16 * self.histograms.capacity()

@@ -1,34 +1,34 @@
-//! Which samples of a series somebody looks at.
+//! Describes which samples of a series a query reads.
 //!
-//! *Invariants:* no sample that is looked at is ever left out; others may be, so that they need not be kept.
+//! *Invariants:* a sample that the query reads is never skipped. Other samples may be skipped to save memory.
 //!
-//! *Not here:* where the windows of a query lie (`promql::plan`), leaving out (`block`).
+//! *Not here:* computing the windows of a query (`promql::plan`), skipping samples (`block`).
 //!
-//! A dashboard over a month sees five minutes of every hour: reading only those takes half the time.
+//! A dashboard over a month uses five minutes of every hour. Reading only those samples takes half the time.
 
 use std::ops::Range;
 
 use super::TimeRange;
 
-/// A range of time, and where in it anybody looks.
+/// A time range, and the windows within it that a query reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Sight {
-    /// Nothing outside is looked at.
+    /// The query reads no samples outside this range.
     pub range: TimeRange,
-    /// Nothing between these windows either; without them everything in the range is looked at.
+    /// Restricts the query to these windows. `None` selects the entire range.
     pub windows: Option<Glances>,
 }
 
-/// Windows at equal distances, open on the left and closed on the right.
+/// Evenly spaced windows, open on the left and closed on the right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Glances {
-    /// End of the first one, milliseconds.
+    /// End of the first window, in milliseconds.
     pub end: i64,
-    /// From one end to the next, milliseconds.
+    /// Interval between window ends, in milliseconds.
     pub every: i64,
-    /// Length of each, milliseconds.
+    /// Length of each window, in milliseconds.
     pub length: i64,
-    /// Only the newest sample of each is looked at.
+    /// Whether the query reads only the newest sample of each window.
     pub newest: bool,
 }
 
@@ -39,20 +39,19 @@ impl From<TimeRange> for Sight {
 }
 
 impl Sight {
-    /// Sees the newest sample of a range alone.
+    /// Selects only the newest sample in `range`.
     pub fn newest(range: TimeRange) -> Self {
         let length = range.end.saturating_sub(range.start).saturating_add(1);
         Self { range, windows: Some(Glances { end: range.end, every: 1, length, newest: true }) }
     }
 
-    /// Whether the newest sample of the range is all that is looked at.
+    /// Whether the query reads only the newest sample in the range.
     pub fn is_newest_only(&self) -> bool {
         let whole = |w: Glances| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;
         self.windows.is_some_and(|windows| windows.newest && whole(windows))
     }
 
-    /// Positions of those of the ascending `timestamps` that are handed out: ranges that do not touch each other, none of
-    /// them empty.
+    /// The index ranges to read from `timestamps`, which must be ascending. The ranges are non-empty and non-adjacent.
     pub fn runs(&self, timestamps: &[i64]) -> Vec<Range<usize>> {
         let start = timestamps.partition_point(|t| *t < self.range.start);
         let end = timestamps.partition_point(|t| *t <= self.range.end);
@@ -60,7 +59,7 @@ impl Sight {
             return Vec::new();
         }
         let runs = self.windows.map(|windows| windows.runs(timestamps, start..end));
-        // Many short runs take longer to read than a long one with as much again.
+        // Many short runs are slower to read than one long run with up to twice as many samples.
         let sparse = |runs: &Vec<Range<usize>>| 2 * runs.iter().map(Range::len).sum::<usize>() <= end - start;
         runs.filter(sparse).unwrap_or_else(|| std::iter::once(start..end).collect())
     }
@@ -90,7 +89,7 @@ impl Glances {
     fn end_after(&self, t: i64) -> i64 {
         let every = self.every.max(1);
         let windows = t.saturating_sub(self.end).max(0).saturating_add(every - 1) / every;
-        // It is before `t` only where there are no such times any more.
+        // The computed end is before `t` only if the arithmetic saturated.
         self.end.saturating_add(windows.saturating_mul(every)).max(t)
     }
 }
@@ -112,7 +111,7 @@ mod tests {
         let windows = Glances { end: 100, every: 400, length: 20, newest: false };
         assert_eq!(seen(windows, &timestamps), [90, 100, 490, 500, 890, 900]);
         assert_eq!(seen(Glances { newest: true, ..windows }, &timestamps), [100, 500, 900]);
-        assert_eq!(seen(Glances { length: 350, ..windows }, &timestamps).len(), 100, "too little is left out");
+        assert_eq!(seen(Glances { length: 350, ..windows }, &timestamps).len(), 100, "too few samples to skip");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Time ranges, step grids, and durations as Prometheus writes them.
+//! Time ranges, step grids, and durations in Prometheus syntax.
 //!
 //! *Invariants:* all times are milliseconds; a [`TimeRange`] is closed on both sides.
 //!
@@ -14,37 +14,33 @@ pub fn window_start(t: i64) -> i64 {
     t.div_euclid(WINDOW_MS) * WINDOW_MS
 }
 
-/// A closed range of timestamps, milliseconds.
+/// A closed range of timestamps in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct TimeRange {
-    /// First timestamp inside.
     pub start: i64,
-    /// Last timestamp inside.
     pub end: i64,
 }
 
 impl TimeRange {
-    /// From `start` to `end`, both inside.
+    /// Both `start` and `end` are inclusive.
     pub fn new(start: i64, end: i64) -> Self {
         Self { start, end }
     }
 
-    /// Everything.
+    /// The range of all possible timestamps.
     pub fn all() -> Self {
         Self { start: i64::MIN, end: i64::MAX }
     }
 
-    /// Whether `t` is inside.
     pub fn contains(&self, t: i64) -> bool {
         self.start <= t && t <= self.end
     }
 
-    /// Whether the two share a timestamp.
+    /// Whether the two ranges share a timestamp.
     pub fn overlaps(&self, other: &TimeRange) -> bool {
         self.start <= other.end && other.start <= self.end
     }
 
-    /// Whether no timestamp is inside.
     pub fn is_empty(&self) -> bool {
         self.start > self.end
     }
@@ -53,11 +49,11 @@ impl TimeRange {
 /// The timestamps of a range query: `start, start + step, …` up to and including `end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StepGrid {
-    /// First step, milliseconds.
+    /// Timestamp of the first step, in milliseconds.
     pub start: i64,
-    /// Last timestamp that may be a step.
+    /// Inclusive upper bound, which need not fall on a step.
     pub end: i64,
-    /// Distance of steps, milliseconds; at least 1. An instant query has one step and any distance.
+    /// Interval between steps in milliseconds, at least 1. Irrelevant for an instant query, which has one step.
     pub step: i64,
 }
 
@@ -67,18 +63,16 @@ impl StepGrid {
         Self { start: t, end: t, step: 1 }
     }
 
-    /// Number of steps.
     pub fn len(&self) -> usize {
         let span = self.end.saturating_sub(self.start);
         if span < 0 { 0 } else { (span / self.step.max(1)) as usize + 1 }
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The `i`-th step.
+    /// The timestamp of step `i`.
     pub fn at(&self, i: usize) -> i64 {
         self.start + i as i64 * self.step
     }
@@ -100,7 +94,7 @@ const UNITS: [(&str, i64); 7] = [
     ("ms", 1),
 ];
 
-/// Reads a Prometheus duration (`1h30m`, `0`, `15s`): units descending, each at most once, whole numbers.
+/// Parses a Prometheus duration (`1h30m`, `0`, `15s`): integers with units in descending order, each at most once.
 pub fn parse_duration_ms(text: &str) -> Result<i64, String> {
     let wrong = || format!("not a valid duration string: {text:?}");
     if text == "0" {
@@ -133,7 +127,7 @@ pub fn parse_duration_ms(text: &str) -> Result<i64, String> {
     Ok(total)
 }
 
-/// Writes a duration as Prometheus does: the largest units that divide it, `0s` for zero.
+/// Formats a duration in Prometheus syntax, largest unit first. Zero is `0s`.
 pub fn format_duration_ms(ms: i64) -> String {
     if ms == 0 {
         return "0s".into();
@@ -145,7 +139,7 @@ pub fn format_duration_ms(ms: i64) -> String {
     }
     for (unit, size) in UNITS {
         let size = size as u64;
-        // Years, weeks and days are only used when they divide the rest, so that 90 min past a day stays readable.
+        // Years, weeks and days are used only if they divide the duration exactly: a day and 90 minutes is `25h30m`.
         let exact_only = matches!(unit, "y" | "w" | "d");
         if exact_only && !rest.is_multiple_of(size) {
             continue;

@@ -1,8 +1,8 @@
-//! Classes written out: `[a-z_[:digit:]\pL]`.
+//! Bracketed character classes: `[a-z_[:digit:]\pL]`.
 //!
-//! *Invariants:* brackets inside are literal, there are no set operators; `]` first and `-` anywhere stand for themselves.
+//! *Invariants:* there are no nested classes or set operators. A leading `]` and a `-` outside a range are literals.
 //!
-//! *Not here:* classes with names (`class`), single escapes (`escape`).
+//! *Not here:* named classes (`class`), single-character escapes (`escape`).
 
 use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 
@@ -11,14 +11,14 @@ use super::class;
 use super::escape::{Rune, escape};
 use super::parse::until;
 
-/// Reads the class at the beginning of `whole`; returns what follows it.
+/// Parses the class at the start of `input`, and returns it with the remaining text.
 pub(super) fn bracket(whole: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {
     let mut class = ClassUnicode::empty();
     let inner = &whole[1..];
     let negated = inner.starts_with('^');
     let mut text = inner.strip_prefix('^').unwrap_or(inner);
     let mut first = true;
-    // Characters are collected before they are folded, which is slow to do one by one.
+    // Collect the characters and case-fold them together, because folding them one by one is slow.
     let mut single = Vec::new();
     while first || !text.starts_with(']') {
         first = false;
@@ -55,7 +55,7 @@ pub(super) fn bracket(whole: &str, fold: bool) -> Result<(ClassUnicode, &str), S
     Ok((class, &text[1..]))
 }
 
-/// One character, escaped or not.
+/// Parses one character, which may be escaped.
 fn one<'t>(text: &'t str, whole: &str) -> Result<(Rune, &'t str), SyntaxError> {
     if text.starts_with('\\') {
         return escape(text);
@@ -67,7 +67,7 @@ fn one<'t>(text: &'t str, whole: &str) -> Result<(Rune, &'t str), SyntaxError> {
     }
 }
 
-/// A range without its surrogates, which no text has in it.
+/// Builds a range without surrogates, which cannot occur in UTF-8.
 fn characters(Rune(lo): Rune, Rune(hi): Rune) -> Option<ClassUnicodeRange> {
     let lo = char::from_u32(lo).unwrap_or('\u{e000}');
     let hi = char::from_u32(hi).unwrap_or('\u{d7ff}');

@@ -1,15 +1,15 @@
-//! Character classes with names: `\d`, `\pL`, `\p{Greek}`, `[:alpha:]`.
+//! Named character classes: `\d`, `\pL`, `\p{Greek}`, `[:alpha:]`.
 //!
-//! *Invariants:* `\d \s \w` and the POSIX classes are ASCII. Folding comes before negation.
+//! *Invariants:* `\d \s \w` and the POSIX classes are ASCII. Case folding is applied before negation.
 //!
-//! *Not here:* classes written out in brackets (`bracket`).
+//! *Not here:* bracketed classes (`bracket`).
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
 use super::SyntaxError;
 
 const INVALID: &str = "invalid character class range";
-/// Scripts whose whole name is as short as the abbreviations of others, which Go does not know.
+/// Full script names that are short enough to be mistaken for abbreviations. Go rejects abbreviations.
 const SHORT_SCRIPTS: [&str; 14] =
     ["ahom", "cham", "han", "kawi", "lao", "lisu", "miao", "modi", "mro", "newa", "nko", "thai", "toto", "vai"];
 
@@ -27,7 +27,7 @@ fn finished(mut class: ClassUnicode, negated: bool, fold: bool) -> ClassUnicode 
     class
 }
 
-/// `\d` and the like, or `\p`, at the beginning of `text`; returns what follows.
+/// Parses a Perl class such as `\d`, or a `\p` class, at the start of `text`. Also returns the remaining text.
 pub(super) fn escaped(text: &str, fold: bool) -> Result<Option<(ClassUnicode, &str)>, SyntaxError> {
     let Some(rest) = text.strip_prefix('\\') else { return Ok(None) };
     let class = match rest.as_bytes().first() {
@@ -40,7 +40,7 @@ pub(super) fn escaped(text: &str, fold: bool) -> Result<Option<(ClassUnicode, &s
     Ok(Some((finished(class, rest.starts_with(|c: char| c.is_ascii_uppercase()), fold), &rest[1..])))
 }
 
-/// `\pL`, `\p{Name}`, `\P{^Name}`.
+/// Parses `\pL`, `\p{Name}` or `\P{^Name}`.
 fn property(text: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {
     let mut negated = text.starts_with(r"\P");
     let (name, end) = if text[2..].starts_with('{') {
@@ -56,17 +56,17 @@ fn property(text: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError>
     Ok((finished(class, negated, fold), &text[end..]))
 }
 
-/// The characters of a general category or script, whose names are told apart by letters and digits only.
+/// Looks up a Unicode general category or script, ignoring case, spaces, `_` and `-` in the name.
 pub(super) fn named(name: &str) -> Option<ClassUnicode> {
     if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b' ')) {
         return None;
     }
     let plain: String = name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect();
     match &*plain {
-        // No text has surrogates in it.
+        // Surrogates cannot occur in UTF-8.
         "cs" | "surrogate" => return Some(ClassUnicode::empty()),
         "any" | "assigned" | "ascii" => return lookup(&plain),
-        // `regex-syntax` would take it off.
+        // `regex-syntax` would strip this prefix and accept the name.
         plain if plain.starts_with("is") => return None,
         _ => {}
     }
@@ -89,7 +89,7 @@ fn lookup(property: &str) -> Option<ClassUnicode> {
     }
 }
 
-/// `[:alpha:]` at the beginning of `text`; `None` where it is not closed.
+/// Parses a class such as `[:alpha:]` at the start of `text`. Returns `None` if it is not closed.
 pub(super) fn posix(text: &str, fold: bool) -> Result<Option<(ClassUnicode, &str)>, SyntaxError> {
     let Some(end) = text[2..].find(":]").map(|at| at + 4) else { return Ok(None) };
     let name = &text[2..end - 2];

@@ -1,8 +1,8 @@
-//! Escapes of single characters: `\n`, `\x41`, `\x{1F600}`, `\101`, `\.`.
+//! Single-character escapes: `\n`, `\x41`, `\x{1F600}`, `\101`, `\.`.
 //!
-//! *Invariants:* a backslash in front of a letter or digit that means nothing is an error.
+//! *Invariants:* an unrecognised escape of a letter or digit is an error.
 //!
-//! *Not here:* escapes that are no single character (`class`, `parse`).
+//! *Not here:* escapes for classes (`class`), assertions and quoting (`parse`).
 
 use super::SyntaxError;
 use super::parse::until;
@@ -11,7 +11,7 @@ use super::parse::until;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rune(pub u32);
 
-/// Reads the escape at the beginning of `text`; returns what follows it.
+/// Parses the escape at the start of `text`, and returns it with the remaining text.
 pub(super) fn escape(text: &str) -> Result<(Rune, &str), SyntaxError> {
     let mut chars = text[1..].chars();
     let Some(c) = chars.next() else {
@@ -39,7 +39,7 @@ fn invalid(text: &str, rest: &str) -> SyntaxError {
     SyntaxError::new("invalid escape sequence", until(text, rest))
 }
 
-/// Up to three octal digits, of which `first` was read.
+/// Parses up to three octal digits; `first` is already consumed.
 fn octal_number(first: char, rest: &str) -> (Rune, &str) {
     let more = rest.bytes().take(2).take_while(|b| (b'0'..=b'7').contains(b)).count();
     let (digits, rest) = rest.split_at(more);
@@ -47,7 +47,7 @@ fn octal_number(first: char, rest: &str) -> (Rune, &str) {
     (Rune(number), rest)
 }
 
-/// `xAB` or `x{ABCDEF}`; `rest` begins behind the `x`.
+/// Parses `xAB` or `x{ABCDEF}`; `rest` starts after the `x`.
 fn hexadecimal<'r>(text: &str, rest: &'r str) -> Result<(Rune, &'r str), SyntaxError> {
     let mut chars = rest.chars();
     let mut code = 0;

@@ -1,11 +1,11 @@
-//! Lists of plain values (`a|b|c`), which dashboards send by the thousand: no tree is made of them.
+//! A fast path for lists of plain values (`a|b|c`).
 //!
-//! A group around the whole list changes nothing, and a character after a backslash may be one that has a meaning.
+//! Dashboards send lists with thousands of values, so no syntax tree is built for them. A list may be enclosed in
+//! groups, and its values may contain escaped metacharacters.
 
-/// Characters that mean something.
 const SPECIAL: &[char] = &['\\', '.', '+', '*', '?', '(', ')', '|', '[', '{', '^', '$'];
 
-/// The values of a list, sorted, each once; `None` where a pattern is something else.
+/// The values of a list, sorted and deduplicated, or `None` if the pattern is not a list.
 pub(super) fn values(pattern: &str) -> Option<Box<[Box<str>]>> {
     let list = without_groups(pattern);
     if !is_plain(list) {

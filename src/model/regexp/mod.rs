@@ -1,12 +1,12 @@
-//! Regular expressions as Go's `regexp` reads them: RE2 syntax, its errors word for word, replacement templates.
+//! Regular expressions compatible with Go's `regexp`: RE2 syntax, identical error messages, replacement templates.
 //!
-//! A parser of our own makes the syntax tree (`regex-syntax` reads another dialect: `\<`, `(?x)`, `&&` in classes, Unicode
-//! `\d`), `regex-automata` runs it. Common shapes of label patterns need no engine at all.
+//! A custom parser builds the syntax tree, because `regex-syntax` implements a different dialect (`\<`, `(?x)`, `&&` in
+//! classes, Unicode `\d`). `regex-automata` executes the tree. Common shapes of label patterns bypass the engine.
 //!
-//! *Invariants:* matching takes time linear in the text. Compiled patterns are bounded in size, and patterns in the depth
-//! of their nesting; those of clients in their length ([`check_length`]).
+//! *Invariants:* matching takes linear time in the input. Compiled size and nesting depth are limited for all patterns,
+//! and length for patterns from clients ([`check_length`]).
 //!
-//! *Not here:* which label is matched (`model::matcher`).
+//! *Not here:* label matchers (`model::matcher`).
 
 mod bracket;
 mod class;
@@ -29,21 +29,21 @@ use parse::{Flags, Parsed};
 use shape::Shape;
 pub use template::Template;
 
-/// Most bytes of each of the two automata of a compiled pattern.
+/// Maximum size in bytes of each of a compiled pattern's two NFAs.
 const SIZE_LIMIT: usize = 4 << 20;
-/// Most bytes a pattern remembers of the states it was in, each way.
+/// Capacity of a pattern's lazy DFA cache, per search direction.
 const CACHE_BYTES: usize = 128 << 10;
 
-/// Longest pattern of a client, bytes. A longer one hardly ever fits into [`SIZE_LIMIT`].
+/// Maximum length of a pattern from a client. Longer patterns rarely compile within [`SIZE_LIMIT`].
 pub const MOST_BYTES: usize = 256 << 10;
-/// Longest pattern of a client that lists plain values, bytes.
+/// Maximum length of a pattern from a client, if it is a list of plain values.
 pub const MOST_LIST_BYTES: usize = 1 << 20;
-/// What a byte of a pattern takes at most while it is read: a class and its place in two lists.
+/// Worst-case parser memory per byte of pattern: a class, and its entries in two vectors.
 const TREE_BYTES: usize = 320;
-/// What each value of a list of plain values takes besides its text.
+/// Memory overhead per value in a list of plain values.
 const VALUE_BYTES: usize = 48;
 
-/// Refuses patterns of clients that are too long, saying what may be.
+/// Rejects a client's pattern if it is too long. The error states the limits.
 pub fn check_length(pattern: &str) -> Result<(), String> {
     let len = pattern.len();
     if len <= MOST_BYTES || len <= MOST_LIST_BYTES && list::is_list(pattern) {
@@ -55,7 +55,7 @@ pub fn check_length(pattern: &str) -> Result<(), String> {
     ))
 }
 
-/// Bytes that reading a pattern takes at most, besides what is held afterwards.
+/// An upper bound on the temporary memory needed to parse a pattern, excluding the compiled result.
 pub fn working_bytes(pattern: &str) -> usize {
     if list::is_list(pattern) {
         let values = 1 + pattern.bytes().filter(|b| *b == b'|').count();
@@ -64,11 +64,11 @@ pub fn working_bytes(pattern: &str) -> usize {
     pattern.len() * TREE_BYTES
 }
 
-/// Why a pattern was refused, as Go says it.
+/// The reason a pattern was rejected, in Go's wording.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyntaxError {
     code: &'static str,
-    /// The part of the pattern that is wrong.
+    /// The offending part of the pattern.
     expr: String,
 }
 
@@ -86,13 +86,12 @@ impl fmt::Display for SyntaxError {
 
 impl std::error::Error for SyntaxError {}
 
-/// The pattern of a label matcher: it has to match a whole value, and `.` matches line breaks too.
+/// The pattern of a label matcher. It is anchored at both ends, and `.` also matches newlines.
 pub struct Pattern {
     shape: Shape,
 }
 
 impl Pattern {
-    /// Compiles a pattern.
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         if let Some(values) = list::values(pattern) {
             return Ok(Self { shape: Shape::Set(values) });
@@ -109,12 +108,12 @@ impl Pattern {
         Ok(Self { shape })
     }
 
-    /// Whether a whole value matches.
+    /// Whether the entire value matches.
     pub fn matches(&self, value: &str) -> bool {
         self.shape.matches(value)
     }
 
-    /// Where only a known list of values matches: that list, sorted.
+    /// The matching values, sorted, if they are a known finite set.
     pub fn literals(&self) -> Option<&[Box<str>]> {
         match &self.shape {
             Shape::Set(values) => Some(values),
@@ -122,7 +121,7 @@ impl Pattern {
         }
     }
 
-    /// Bytes held, those included that it may come to hold while it is used.
+    /// Heap size in bytes, including the cache that matching may allocate.
     pub fn heap_bytes(&self) -> usize {
         self.shape.heap_bytes()
     }
@@ -133,38 +132,37 @@ impl Pattern {
     }
 }
 
-/// The pattern of `label_replace`: whole values, with groups.
+/// The pattern of `label_replace`: anchored at both ends, with capture groups.
 pub struct Replacer {
     regex: meta::Regex,
-    /// Names of the groups; the first is that of the whole match, which has none.
+    /// Capture group names by index. Group 0, the entire match, is unnamed.
     names: Vec<Option<Box<str>>>,
 }
 
 impl Replacer {
-    /// Compiles a pattern.
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
-        // Like Prometheus by putting text around it: `a)|(b` is two alternatives, each anchored at one end only.
+        // Anchor by string concatenation, like Prometheus: `a)|(b` becomes two alternatives, each anchored at one end.
         let whole = format!("^(?s:{pattern})$");
         let Parsed { hir, names } = parse::parse(&whole, Flags::default(), true)?;
         Ok(Self { regex: compile(&hir, &whole)?, names })
     }
 
-    /// Bytes held, but for what it remembers while it is used.
+    /// Heap size in bytes, excluding the cache that matching may allocate.
     pub fn heap_bytes(&self) -> usize {
         self.regex.memory_usage()
     }
 
-    /// A replacement for matches of this pattern.
+    /// Parses a replacement template against this pattern's capture groups.
     pub fn template(&self, text: &str) -> Template {
         Template::new(text, &self.names)
     }
 
-    /// The replacement of a value, or `None` where the pattern does not match.
+    /// Expands `template` for `value`, or returns `None` if the pattern does not match.
     pub fn replace(&self, value: &str, template: &Template) -> Option<String> {
         self.replace_within(value, template, usize::MAX).ok().flatten()
     }
 
-    /// As [`Replacer::replace`]; fails with the length of the replacement where that is more than `most` bytes.
+    /// Like [`Replacer::replace`], but fails with the replacement's length if it exceeds `max_bytes`.
     pub fn replace_within(&self, value: &str, template: &Template, most: usize) -> Result<Option<String>, usize> {
         let mut found: Captures = self.regex.create_captures();
         self.regex.captures(value, &mut found);
@@ -175,20 +173,19 @@ impl Replacer {
     }
 }
 
-/// A pattern that is searched for anywhere in a text.
+/// An unanchored pattern, which may match anywhere in the input.
 pub struct Search {
     regex: meta::Regex,
     names: Vec<Option<Box<str>>>,
 }
 
 impl Search {
-    /// Compiles a pattern.
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         let Parsed { hir, names } = parse::parse(pattern, Flags::default(), true)?;
         Ok(Self { regex: compile(&hir, pattern)?, names })
     }
 
-    /// Whether a text holds a match.
+    /// Whether `text` contains a match.
     pub fn is_match(&self, text: &str) -> bool {
         self.regex.is_match(text)
     }
@@ -201,7 +198,7 @@ impl Search {
             out.push_str(&text[end..whole.start()]);
             end = whole.end();
             let group = |group| found.get_group(group).map(|span| &text[span]);
-            // Without a limit it has no error.
+            // Expansion cannot fail without a limit.
             out.push_str(&template.expand(group, usize::MAX).unwrap_or_default());
         }
         out.push_str(&text[end..]);

@@ -1,7 +1,7 @@
-//! Text of a pattern to its syntax tree.
+//! Parses a pattern into a syntax tree.
 //!
-//! *Invariants:* accepts and refuses what Go's `regexp/syntax` does with its `Perl` flags, and words errors the same way. No
-//! recursion: open groups are on a stack of our own.
+//! *Invariants:* the parser accepts the same syntax as Go's `regexp/syntax` with its `Perl` flags, and returns the same
+//! error messages. It does not recurse: open groups are on an explicit stack.
 //!
 //! *Not here:* brackets (`bracket`), escapes (`escape`), named classes (`class`).
 
@@ -12,12 +12,12 @@ use super::bracket::bracket;
 use super::class;
 use super::escape::{Rune, escape};
 
-/// Most copies of one thing that counted repetitions may make, one inside of another.
+/// Maximum repeat count. The counts of nested repetitions are multiplied.
 const MAX_REPEAT: i64 = 1000;
-/// Deepest nesting. Go allows 1000; what compiles the tree recurses, and has to get along with the stack of any thread.
+/// Maximum nesting depth. Go allows 1000, but the regex compiler recurses and must fit in the stack of any thread.
 const MAX_HEIGHT: u32 = 250;
 
-/// How a part of a pattern is read.
+/// The flags in effect for a part of a pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Flags {
     /// `i`
@@ -30,18 +30,17 @@ pub(super) struct Flags {
     pub non_greedy: bool,
 }
 
-/// A pattern's tree.
 pub(super) struct Parsed {
     pub hir: Hir,
-    /// Name of each group, the whole match first.
+    /// Capture group names by index. Group 0 is the entire match.
     pub names: Vec<Option<Box<str>>>,
 }
 
-/// A tree and what has to be known about it.
+/// A subtree, with the measurements needed to enforce the limits.
 struct Item {
     hir: Hir,
     height: u32,
-    /// Most copies that counted repetitions make of something in it.
+    /// The largest product of nested repeat counts in the subtree.
     copies: i64,
 }
 
@@ -51,29 +50,29 @@ impl Item {
     }
 }
 
-/// A group that is not closed yet; the first one is the whole pattern.
+/// A group that is not closed yet. The outermost group is the entire pattern.
 #[derive(Default)]
 struct Group {
-    /// Flags outside of it.
+    /// The flags to restore when the group closes.
     outside: Flags,
     capture: Option<u32>,
     /// Alternatives before the last `|`.
     alternatives: Vec<Item>,
-    /// What was read since.
+    /// Subtrees of the current alternative.
     items: Vec<Item>,
-    /// Plain characters behind that: one item in the end, unless the last one is repeated.
+    /// Literal characters after `items`. They become one subtree, unless a repetition splits off the last character.
     text: String,
 }
 
 impl Group {
-    /// Makes an item of the plain characters.
+    /// Moves the pending literal characters into `items`.
     fn end_text(&mut self) {
         if !self.text.is_empty() {
             self.items.push(Item::leaf(Hir::literal(std::mem::take(&mut self.text).into_bytes())));
         }
     }
 
-    /// What a repetition behind it repeats.
+    /// Removes the last character or subtree, as the operand of a repetition.
     fn pop(&mut self) -> Option<Item> {
         let last = self.text.pop();
         self.end_text();
@@ -90,7 +89,7 @@ struct Parser<'p> {
     group: Group,
 }
 
-/// Reads a pattern; without `captures` the tree has no groups.
+/// Parses a pattern. If `captures` is false, the tree has no capture groups.
 pub(super) fn parse(whole: &str, flags: Flags, captures: bool) -> Result<Parsed, SyntaxError> {
     let mut parser = Parser { whole, flags, captures, names: vec![None], outer: Vec::new(), group: Group::default() };
     parser.run()?;
@@ -171,7 +170,7 @@ impl<'p> Parser<'p> {
         Ok(())
     }
 
-    /// Appends something that matches on its own; hands `rest` through.
+    /// Appends a leaf to the open group, and returns `rest` unchanged.
     fn push<'r>(&mut self, hir: Hir, rest: &'r str) -> &'r str {
         self.group.end_text();
         self.group.items.push(Item::leaf(hir));
@@ -207,7 +206,7 @@ impl<'p> Parser<'p> {
         let group = std::mem::replace(&mut self.group, outer);
         self.flags = group.outside;
         if let (Some(index), true) = (group.capture, self.captures) {
-            // Go allows two groups of the same name, so names are kept apart from the tree.
+            // Go allows duplicate group names, so names are stored outside the tree.
             let capture = Capture { index, name: None, sub: Box::new(item.hir) };
             item = Item { hir: Hir::capture(capture), height: item.height + 1, copies: item.copies };
             self.check_height(&item)?;
@@ -216,7 +215,7 @@ impl<'p> Parser<'p> {
         Ok(())
     }
 
-    /// What the open group matches.
+    /// Combines the alternatives of the open group into one subtree.
     fn join_group(&mut self) -> Result<Item, SyntaxError> {
         self.group.end_text();
         let items = std::mem::take(&mut self.group.items);
@@ -242,7 +241,7 @@ impl<'p> Parser<'p> {
         Ok(())
     }
 
-    /// `(?P<name>`, `(?<name>`, `(?flags)`, `(?flags:`.
+    /// Parses `(?P<name>`, `(?<name>`, `(?flags)` or `(?flags:`.
     fn special_group<'r>(&mut self, text: &'r str) -> Result<&'r str, SyntaxError> {
         let named = match &text[2..] {
             rest if rest.starts_with("P<") && text.len() > 4 => Some(4),
@@ -345,7 +344,7 @@ impl<'p> Parser<'p> {
         let (Rune(code), rest) = escape(text)?;
         match char::from_u32(code) {
             Some(c) => self.literal(c),
-            // A surrogate is never part of a text.
+            // Surrogates cannot occur in UTF-8, so they never match.
             None => {
                 self.push(Hir::fail(), "");
             }
@@ -354,12 +353,12 @@ impl<'p> Parser<'p> {
     }
 }
 
-/// The part of `text` before its end `rest`.
+/// The prefix of `text` that precedes its suffix `rest`.
 pub(super) fn until<'r>(text: &'r str, rest: &str) -> &'r str {
     &text[..text.len().saturating_sub(rest.len())]
 }
 
-/// `min}`, `min,}` or `min,max}`; −1 stands for numbers that are far too large. `None` is no repetition.
+/// Parses `min}`, `min,}` or `min,max}`. Counts of 10⁹ or more become −1. Returns `None` if `text` is not a repetition.
 fn counts(text: &str) -> Option<(i64, Option<i64>, &str)> {
     let (min, rest) = count(text)?;
     let Some(rest) = rest.strip_prefix(',') else {

@@ -1,13 +1,13 @@
-//! Replacement texts: `$1`, `$name`, `${name}`, `$$`.
+//! Replacement templates: `$1`, `$name`, `${name}`, `$$`.
 //!
-//! *Invariants:* a name is as long as it can be (`$1x` is the group `1x`); a group that does not exist or did not match is
-//! empty; a `$` that begins no name stands for itself.
+//! *Invariants:* names are parsed greedily (`$1x` is the group `1x`). A missing or unmatched group expands to the empty
+//! string. A `$` without a name is a literal.
 //!
 //! *Not here:* matching (`regexp`).
 
 use super::class;
 
-/// A replacement text, resolved against the groups of a pattern.
+/// A replacement template, resolved against the capture groups of a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template {
     parts: Vec<Part>,
@@ -17,7 +17,7 @@ pub struct Template {
 enum Part {
     Text(String),
     Group(usize),
-    /// The first of several groups of one name that matched something.
+    /// All groups with one name. Expands to the first group that matched.
     Named(Vec<usize>),
 }
 
@@ -53,7 +53,8 @@ impl Template {
         Self { parts }
     }
 
-    /// The text for a match whose groups `group` hands out; how long it would be where that is more than `most` bytes.
+    /// Expands the template, looking up captures with `group`. Fails with the result's length if it exceeds
+    /// `max_bytes`.
     pub(super) fn expand<'v>(&'v self, group: impl Fn(usize) -> Option<&'v str>, most: usize) -> Result<String, usize> {
         let length = self.parts.iter().map(|part| part.text(&group).len()).sum();
         if length > most {
@@ -76,7 +77,7 @@ impl Part {
     }
 }
 
-/// The name behind a `$`, and what follows it.
+/// Parses the name after a `$`, and returns it with the remaining text.
 fn reference(text: &str) -> Option<(&str, &str)> {
     let inner = text.strip_prefix('{').unwrap_or(text);
     let end = inner.find(|c| !is_word(c)).unwrap_or(inner.len());
@@ -88,7 +89,7 @@ fn reference(text: &str) -> Option<(&str, &str)> {
     Some((name, rest))
 }
 
-/// Whether a character can be part of a name: letters and decimal digits of any script.
+/// Whether a character can be part of a name: `_`, or a letter or decimal digit of any script.
 fn is_word(c: char) -> bool {
     if c.is_ascii() {
         return c == '_' || c.is_ascii_alphanumeric();
@@ -97,7 +98,7 @@ fn is_word(c: char) -> bool {
     inside("L") || inside("Nd")
 }
 
-/// The group a name of digits refers to.
+/// Parses a numeric name as a group index.
 fn number(name: &str) -> Option<usize> {
     let digits = name.bytes().all(|b| b.is_ascii_digit()) && (name.len() == 1 || !name.starts_with('0'));
     digits.then(|| name.parse().ok()).flatten()

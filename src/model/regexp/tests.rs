@@ -1,4 +1,4 @@
-//! What Go's own tests and documentation say of its regular expressions.
+//! Compatibility tests, based on the tests and documentation of Go's `regexp`.
 
 use proptest::prelude::*;
 
@@ -68,7 +68,7 @@ fn errors_are_worded_as_go_words_them() {
 #[test]
 fn reads_what_go_reads() {
     for (pattern, value) in [
-        // Braces and brackets that are none.
+        // Literal braces and brackets.
         ("a{", "a{"),
         ("a{,2}", "a{,2}"),
         ("a{01}", "a{01}"),
@@ -109,7 +109,7 @@ fn reads_what_go_reads() {
         (r"\pL\PL\p{^L}\P{^L}", "é1-é"),
         (r"\p{Greek}\p{Lu}\p{greek}\p{ Upper case_letter}", "αAβB"),
         (r"\p{Any}\p{ASCII}\p{Zl}", "xx\u{2028}"),
-        // Names, also two of the same.
+        // Named groups, including duplicate names.
         ("(?P<n>a)(?<n>b)(?<1>c)", "abc"),
     ] {
         if value.is_empty() {
@@ -117,7 +117,7 @@ fn reads_what_go_reads() {
             continue;
         }
         assert!(matches(pattern, value), "{pattern} should match {value:?}");
-        // Without the shortcuts too.
+        // The engine must also match, without the fast paths.
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
         let hir = parse::parse(pattern, flags, true).unwrap().hir;
         let anchored = Hir::concat(vec![Hir::look(Look::Start), hir, Hir::look(Look::End)]);
@@ -242,7 +242,7 @@ fn templates_expand_as_go_expands_them() {
         assert_eq!(expand(template).as_deref(), Some(want), "{template}");
     }
     assert_eq!(pattern.replace("x", &pattern.template("$1")), None);
-    // Text is put around the pattern, so what is not balanced may still be two alternatives.
+    // The pattern is wrapped in `^(?s:…)$`, so unbalanced parentheses can still form two alternatives.
     let odd = Replacer::new("a)|(b").unwrap();
     assert_eq!(odd.replace("ax", &odd.template("$1.")).as_deref(), Some("."));
     let same_name = Replacer::new("(?P<n>a)|(?P<n>b)").unwrap();
@@ -250,20 +250,20 @@ fn templates_expand_as_go_expands_them() {
 }
 
 proptest! {
-    /// In what both dialects have in common both mean the same; Go has no `a**`.
+    /// Go's dialect and the `regex` crate agree on their common syntax. `a**` is excluded because Go rejects it.
     #[test]
     fn agrees_with_another_parser(pattern in r"([ab.|()]|[ab.)][?*+]){0,8}", value in "[ab\n]{0,6}") {
         let theirs = regex::Regex::new(&format!("^(?s:{pattern})$"));
         match (Pattern::new(&pattern), theirs) {
             (Ok(ours), Ok(theirs)) => prop_assert_eq!(ours.matches(&value), theirs.is_match(&value), "{}", pattern),
-            // Text put around a pattern can balance it.
+            // Wrapping a pattern in a group can balance its parentheses.
             (Err(e), Ok(_)) => prop_assert!(e.to_string().contains("unexpected )"), "{}: {}", pattern, e),
             (Ok(_), Err(e)) => prop_assert!(false, "{}: {}", pattern, e),
             (Err(_), Err(_)) => {}
         }
     }
 
-    /// What is taken for a list of plain values without a tree is what the tree says.
+    /// The fast path for lists yields the same values as the full parser.
     #[test]
     fn lists_are_what_the_parser_reads(pattern in r"(\(|\(\?:)?([ab1.]|\\[.|()ab1\-]|\||\{|\}|\]|é|\?){0,8}\)?") {
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
@@ -271,7 +271,7 @@ proptest! {
         if let Some(values) = list::values(&pattern) {
             match parsed {
                 Some(Shape::Set(theirs)) => prop_assert_eq!(values, theirs, "{}", pattern),
-                _ => prop_assert!(false, "{} is no list", pattern),
+                _ => prop_assert!(false, "{} is not a list", pattern),
             }
         }
     }
