@@ -1,9 +1,9 @@
-//! Delta actions: the lines a table's log is made of.
+//! Delta actions: the JSON lines of a table's log.
 //!
-//! *Invariants:* equal values give equal bytes: fields in a fixed order, maps sorted. The lines of a commit do not name the
-//! version they become, so they can be rendered before it is decided.
+//! *Invariants:* serialisation is deterministic: fields have a fixed order and maps are sorted. The lines of a commit
+//! do not contain its version number, so they can be rendered before meta assigns it.
 //!
-//! *Not here:* the order of versions (`meta::state`), checkpoints (`checkpoint`).
+//! *Not here:* version ordering (`meta::state`), checkpoints (`checkpoint`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,38 +16,40 @@ use crate::block;
 use crate::model::{BlockName, Epoch, ShardId, TimeRange};
 use crate::store::layout::DataFile;
 
-/// Columns the table is partitioned by, in the order of the directories.
+/// The table's partition columns, in directory order.
 pub const PARTITION_COLUMNS: [&str; 3] = ["resolution", "kind", "date"];
-/// Key of the table's configuration that keeps [`TableSchema::version`].
+/// The table property that stores [`TableSchema::version`].
 pub const SCHEMA_VERSION_KEY: &str = "metrolith.schemaVersion";
 
-/// Name of our writer feature: other Delta tools do not know it, so they read our tables and refuse to write them.
+/// Metrolith's writer feature. Other Delta tools do not support it, so they can read the tables but refuse to write
+/// them.
 pub const WRITER_FEATURE: &str = "metrolith";
 
-/// The table's columns, and its rules for others.
+/// The table's columns, and the rules that other Delta tools must follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableSchema {
-    /// Grows with every change of the columns or the rules; a table takes a schema only if it is newer than its own, so
-    /// that an older node cannot turn it back.
+    /// Increases with every change to the columns or rules. A table accepts only a newer schema, so an older node
+    /// cannot downgrade it.
     pub version: u32,
     /// Delta's schema string: a JSON struct type that includes the partition columns.
     pub json: Arc<str>,
-    /// `None` for tables as the first release makes them, which any Delta tool may write.
+    /// `None` for schema 1, which lets any Delta tool write the table.
     pub rules: Option<TableRules>,
 }
 
-/// What a table tells other Delta tools, rendered by the node that proposes a commit: replicas of different releases then
-/// decide the same bytes.
+/// The protocol and properties that restrict other Delta tools. The node that proposes a commit renders them, so that
+/// replicas running different releases produce the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableRules {
-    /// The log line with the `protocol` action, without its end.
+    /// The log line with the `protocol` action, without the newline.
     pub protocol: Arc<str>,
     /// Table properties besides [`SCHEMA_VERSION_KEY`].
     pub properties: BTreeMap<String, String>,
 }
 
 impl TableRules {
-    /// Others may read; the log is complete without checkpoints, so nobody is to shorten it.
+    /// Makes the table read-only for other tools. Also stops them from expiring log entries, because the log must stay
+    /// complete without checkpoints.
     pub fn read_only() -> Self {
         let mut line = BytesMut::new();
         push(&mut line, &Line { protocol: Some(Protocol::ours()), ..Line::default() });
@@ -56,10 +58,9 @@ impl TableRules {
     }
 }
 
-/// Figures of a data file for readers from outside, who skip files by them.
+/// Statistics of a data file, which external readers use to skip files.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct FileStats {
-    /// Number of rows.
     pub rows: u64,
     /// Lowest value per column, in the JSON form Delta gives the column's type.
     pub min: BTreeMap<String, Value>,
@@ -70,7 +71,7 @@ pub struct FileStats {
 }
 
 impl FileStats {
-    /// What readers from outside may skip a block's file by.
+    /// Extracts the row count and the bounds of `metric` and `series_hash` from a block file.
     pub fn of(file: &block::BlockFile) -> Self {
         let mut stats = Self { rows: file.rows, ..Self::default() };
         if let Some((first, last)) = &file.stats.metric {
@@ -85,52 +86,48 @@ impl FileStats {
     }
 }
 
-/// What we note about a file's block, for planning without opening it.
+/// Block metadata stored with each file's `add` action, so that planning need not open the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockTags {
-    /// First and last timestamp of the block's samples, milliseconds.
+    /// First and last timestamp of the block's samples, in milliseconds.
     pub range: TimeRange,
-    /// Shard that flushed it; `None` for blocks of several shards.
+    /// The shard that flushed the block; `None` if the block spans several shards.
     pub shard: Option<ShardId>,
     /// Epoch of that shard.
     pub epoch: Option<Epoch>,
-    /// Start of the window, milliseconds.
+    /// Start of the window, in milliseconds.
     pub window_start: i64,
-    /// 0 for the first flush of a window, then 1 more for each late one.
+    /// 0 for the first flush of a window, incremented for each late flush.
     pub generation: u32,
-    /// Number of the flush within its shard.
+    /// Sequence number of the flush within its shard.
     pub sequence: u64,
     /// Samples in the block (floats and histograms).
     pub samples: u64,
 }
 
-/// A data file that becomes part of the table.
+/// A data file to add to the table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AddFile {
-    /// Where it is.
     pub file: DataFile,
-    /// Its size in bytes.
+    /// File size in bytes.
     pub size: u64,
-    /// When it was written, milliseconds since the epoch.
+    /// Modification time, in Unix milliseconds.
     pub modified_ms: i64,
-    /// Figures for readers from outside.
     pub stats: FileStats,
-    /// Figures for us.
     pub tags: BlockTags,
 }
 
-/// A data file that stops being part of the table.
+/// A data file to remove from the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoveFile {
-    /// Where it is.
     pub file: DataFile,
-    /// Its size in bytes.
+    /// File size in bytes.
     pub size: u64,
-    /// False if its content lives on in other files (compaction).
+    /// False if the data was only rewritten into other files (compaction).
     pub data_change: bool,
 }
 
-/// One line of the log, as written and read.
+/// One JSON line of a log entry.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct Line {
@@ -153,19 +150,19 @@ pub(crate) struct Line {
 pub(crate) struct Protocol {
     pub(crate) min_reader_version: i32,
     pub(crate) min_writer_version: i32,
-    /// What a tool must know to write the table; only with writer version 7.
+    /// Features that a tool must support to write the table; present only with writer version 7.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(crate) writer_features: Option<Vec<String>>,
 }
 
 impl Protocol {
-    /// Highest reader version that we understand: plain tables, readable by everyone.
+    /// Highest supported reader version. Every Delta tool can read version 1.
     pub(crate) const READER_VERSION: i32 = 1;
-    /// As the first release makes tables: any Delta tool may write them.
+    /// The protocol of schema 1: any Delta tool may write the table.
     pub(crate) const FIRST: Self =
         Self { min_reader_version: Self::READER_VERSION, min_writer_version: 2, writer_features: None };
 
-    /// Readable by everyone, written by us alone.
+    /// The protocol that lets any tool read the table, but only Metrolith write it.
     pub(crate) fn ours() -> Self {
         let writer_features = Some(vec![WRITER_FEATURE.to_owned()]);
         Self { min_reader_version: Self::READER_VERSION, min_writer_version: 7, writer_features }
@@ -205,7 +202,7 @@ impl MetaData {
         }
     }
 
-    /// The schema's version, 0 if the table was made by someone else.
+    /// The schema version, or 0 if another tool created the table.
     pub(crate) fn schema_version(&self) -> u32 {
         self.configuration.get(SCHEMA_VERSION_KEY).and_then(|v| v.parse().ok()).unwrap_or(0)
     }
@@ -255,7 +252,7 @@ struct StatsJson {
     null_count: BTreeMap<String, Value>,
 }
 
-/// Number of rows a file's statistics give; `None` if they do not.
+/// Parses the row count from a file's statistics; `None` if it is missing or the JSON is invalid.
 pub(crate) fn rows_of(stats: &str) -> Option<u64> {
     serde_json::from_str::<StatsJson>(stats).ok().map(|s| s.num_records)
 }
@@ -314,7 +311,7 @@ impl BlockTags {
         map.into_iter().map(|(name, value)| (format!("metrolith.{name}"), Some(value))).collect()
     }
 
-    /// Reads the tags of an `add`; `None` if they are not ours.
+    /// Parses the tags of an `add` action; `None` if a required Metrolith tag is missing or invalid.
     pub(crate) fn from_map(map: &BTreeMap<String, Option<String>>) -> Option<Self> {
         let text = |name: &str| map.get(&format!("metrolith.{name}"))?.as_deref();
         let number = |name: &str| text(name)?.parse::<i64>().ok();
@@ -331,14 +328,15 @@ impl BlockTags {
 }
 
 fn push(out: &mut BytesMut, line: &Line) {
-    // Plain data with string keys: serde_json has nothing to refuse here.
+    // Serialising plain data with string keys cannot fail.
     match serde_json::to_writer(out.writer(), line) {
         Ok(()) => out.put_u8(b'\n'),
         Err(e) => unreachable!("BUG: a log line cannot be rendered: {e}"),
     }
 }
 
-/// The lines that make or change a table: protocol (when it is made, or by the schema's rules) and columns.
+/// Renders the actions that create or alter a table: `protocol` (if the table is new or the schema has rules) and
+/// `metaData`.
 pub fn table_lines(table_id: &str, schema: &TableSchema, created_ms: i64, is_new: bool) -> Bytes {
     let mut out = BytesMut::new();
     match &schema.rules {
@@ -354,7 +352,7 @@ pub fn table_lines(table_id: &str, schema: &TableSchema, created_ms: i64, is_new
     out.freeze()
 }
 
-/// The lines of one commit: transaction id, files added and removed.
+/// Renders the actions of one commit: commit info, transaction id, removed files and added files.
 pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile], removes: &[RemoveFile]) -> Bytes {
     let mut out = BytesMut::new();
     let info = serde_json::json!({
@@ -369,7 +367,7 @@ pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile
     for file in removes {
         push(&mut out, &Line { remove: Some(file.action(timestamp_ms)), ..Line::default() });
     }
-    // A compaction adds what it removes: to who follows the table nothing has changed.
+    // A compaction only rewrites existing data, so readers that tail the table must see no change.
     let data_change = removes.is_empty() || removes.iter().any(|file| file.data_change);
     for file in adds {
         push(&mut out, &Line { add: Some(file.action(data_change)), ..Line::default() });
@@ -377,7 +375,7 @@ pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile
     out.freeze()
 }
 
-/// Reads a version's lines.
+/// Parses a log entry, skipping blank lines.
 pub(crate) fn parse_lines(bytes: &[u8]) -> Result<Vec<Line>, String> {
     let text = std::str::from_utf8(bytes).map_err(|e| e.to_string())?;
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());

@@ -1,7 +1,7 @@
-//! Where reading a table's log begins: at a checkpoint, or before its first version.
+//! The starting point for replaying a table's log: a checkpoint, or the empty table.
 //!
-//! *Invariants:* a checkpoint of another tool is used only if entries of the log are missing without it: it shows what that
-//! tool made of the table, not what was decided. So is one that lists files of another tool.
+//! *Invariants:* a checkpoint that another tool wrote, or that lists another tool's files, is used only if log entries
+//! are missing. It reflects that tool's changes, not the versions that meta committed.
 
 use super::checkpoint::{self, Checkpoint};
 use super::foreign;
@@ -10,19 +10,18 @@ use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::TableDir;
 
-/// Checkpoints that are tried before the whole log is read.
+/// Maximum number of checkpoints to try, besides the hinted one, before replaying the whole log.
 const TRIES: usize = 3;
 
-/// A beginning.
 pub(super) struct Base {
-    /// What the log's next entries are applied to.
+    /// The snapshot that later log entries are applied to.
     pub(super) snapshot: TableSnapshot,
-    /// Another one, for a log that somebody has shortened.
+    /// A foreign checkpoint to use instead if log entries have been deleted.
     pub(super) spare: Option<TableSnapshot>,
 }
 
 impl Base {
-    /// The newest checkpoint of a version that `is_decided`, or the empty table.
+    /// Finds the newest usable checkpoint whose version satisfies `is_committed`. Defaults to the empty table.
     pub(super) async fn find(
         bucket: &Bucket,
         dir: &TableDir,
@@ -33,7 +32,7 @@ impl Base {
             Ok(None) => return Ok(found),
             Ok(named) => named.filter(|version| is_decided(*version)),
             Err(e @ Error::Corrupt { .. }) => {
-                tracing::warn!(table = %dir, error = %e, "looking for a checkpoint without the hint");
+                tracing::warn!(table = %dir, error = %e, "corrupt checkpoint hint, listing checkpoints instead");
                 None
             }
             Err(e) => return Err(e),
@@ -53,7 +52,8 @@ impl Base {
         Ok(found)
     }
 
-    /// Whether the checkpoint of `version` is a beginning; it only saves work, so a damaged one is none.
+    /// Loads the checkpoint of `version` and returns whether it became the base. Checkpoints are only an optimisation,
+    /// so a corrupt one is skipped.
     async fn try_checkpoint(&mut self, bucket: &Bucket, dir: &TableDir, version: u64) -> Result<bool, Error> {
         let Checkpoint { snapshot, is_ours, .. } = match checkpoint::read(bucket, dir, version).await {
             Ok(checkpoint) => checkpoint,
@@ -67,7 +67,7 @@ impl Base {
             self.snapshot = snapshot;
             return Ok(true);
         }
-        tracing::warn!(table = %dir, version, "checkpoint ignored: another tool wrote it, or files that it lists");
+        tracing::warn!(table = %dir, version, "checkpoint ignored: another tool wrote it or some of its data files");
         self.spare.get_or_insert(snapshot);
         Ok(false)
     }

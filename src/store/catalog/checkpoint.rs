@@ -1,9 +1,10 @@
-//! Checkpoints: a whole table at one version as a Parquet file, so that readers need not replay the log.
+//! Checkpoints: a table's state at one version as a Parquet file, so that readers need not replay the log.
 //!
-//! *Invariants:* classic single-file Delta checkpoints; the hint `_last_checkpoint` is written after the file it names. A
-//! checkpoint only saves work: the log entries hold everything, and a damaged checkpoint is skipped.
+//! *Invariants:* the format is Delta's classic single-file checkpoint. The hint `_last_checkpoint` is written after the
+//! file that it points to. Checkpoints are only an optimisation: the log is complete, and a corrupt checkpoint is
+//! skipped.
 //!
-//! *Not here:* when to write one (`meta::copier`).
+//! *Not here:* scheduling checkpoints (`meta::copier`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,23 +39,22 @@ pub const EVERY: u64 = 50;
 #[derive(Serialize, Deserialize)]
 struct Hint {
     version: u64,
-    /// Number of actions.
+    /// Number of actions in the checkpoint.
     size: u64,
 }
 
-/// Fields of `add` in our checkpoints, by which we know them again: other tools write more.
+/// The fields of `add` in Metrolith's checkpoints. Other tools write more fields, so this list identifies the writer.
 const ADD_FIELDS: [&str; 7] = ["path", "partitionValues", "size", "modificationTime", "dataChange", "stats", "tags"];
 
-/// A checkpoint as it was read.
 pub(crate) struct Checkpoint {
     pub(crate) snapshot: TableSnapshot,
-    /// Whether we wrote it.
+    /// Whether Metrolith wrote this checkpoint.
     pub(crate) is_ours: bool,
-    /// Number of actions.
+    /// Number of actions in the checkpoint.
     size: u64,
 }
 
-/// Writes the checkpoint of `snapshot` and the hint to it. Repeats are harmless.
+/// Writes a checkpoint of `snapshot`, then points the hint at it. Idempotent.
 pub async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
     let Some(version) = snapshot.version() else { return Ok(()) };
     let key = layout::checkpoint(snapshot.dir(), version);
@@ -63,14 +63,14 @@ pub async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Erro
     name(bucket, snapshot.dir(), version, size).await
 }
 
-/// Writes the hint.
 async fn name(bucket: &Bucket, dir: &TableDir, version: u64, size: u64) -> Result<(), Error> {
     let key = layout::last_checkpoint(dir);
     let hint = serde_json::to_vec(&Hint { version, size }).map_err(|e| Error::corrupt(&key, e))?;
     bucket.put(&key, hint.into()).await
 }
 
-/// Removes the checkpoints of these `versions` from `first` on; the hint names the newest one that is left.
+/// Deletes the checkpoints in `versions` from `first` onwards. First points the hint at the newest remaining
+/// checkpoint, or deletes the hint if that checkpoint is missing or unreadable.
 pub(crate) async fn remove_from(
     bucket: &Bucket,
     dir: &TableDir,
@@ -91,7 +91,7 @@ pub(crate) async fn remove_from(
     Ok(())
 }
 
-/// The version of the newest checkpoint the hint names.
+/// Returns the checkpoint version that `_last_checkpoint` points to.
 pub(crate) async fn last_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let key = layout::last_checkpoint(dir);
     let Some(bytes) = bucket.get_if_exists(&key).await? else { return Ok(None) };
@@ -99,13 +99,13 @@ pub(crate) async fn last_version(bucket: &Bucket, dir: &TableDir) -> Result<Opti
     Ok(Some(hint.version))
 }
 
-/// The checkpoint of `version`.
+/// Fetches and decodes the checkpoint of `version`. A missing file is [`Error::Corrupt`].
 pub(crate) async fn read(bucket: &Bucket, dir: &TableDir, version: u64) -> Result<Checkpoint, Error> {
     let key = layout::checkpoint(dir, version);
     let Some(bytes) = bucket.get_if_exists(&key).await? else {
-        return Err(Error::corrupt(&key, "absent, or in several parts"));
+        return Err(Error::corrupt(&key, "the checkpoint is missing or uses the unsupported multi-part format"));
     };
-    // Parquet's reader checks lengths, but a page of rubbish costs time: off the reactor.
+    // The Parquet reader checks lengths, but a corrupt page can be slow to decode, so keep this off the reactor.
     let dir = dir.clone();
     let decoded = work::apart(async move { decode(&dir, version, bytes) }).await;
     match decoded {
@@ -152,7 +152,7 @@ fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
     build().map(|bytes| (bytes, rows.len() as u64)).map_err(|e| e.to_string())
 }
 
-/// A struct column whose rows are null where `present` says so.
+/// Builds a struct column that is null in the rows where `present` is false.
 fn structure(present: Vec<bool>, children: Vec<(&str, ArrayRef)>) -> Result<StructArray, ArrowError> {
     let (fields, arrays): (Vec<Field>, Vec<ArrayRef>) =
         children.into_iter().map(|(name, array)| (Field::new(name, array.data_type().clone(), true), array)).unzip();
@@ -225,7 +225,7 @@ fn add_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
             ("partitionValues", maps(adds().map(|a| a.map(|a| optional_pairs(&a.partition_values))))?),
             ("size", longs(adds().map(|a| a.map(|a| a.size)))),
             ("modificationTime", longs(adds().map(|a| a.map(|a| a.modification_time)))),
-            // A checkpoint restates; it changes nothing.
+            // A checkpoint records existing state, so its actions never change data.
             ("dataChange", bools(adds().map(|a| a.map(|_| false)))),
             ("stats", strings(adds().map(|a| a.and_then(|a| a.stats.as_deref())))),
             ("tags", maps(adds().map(|a| a.and_then(|a| a.tags.as_ref()).map(optional_pairs)))?),

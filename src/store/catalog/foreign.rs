@@ -1,9 +1,10 @@
-//! Commits that another tool wrote into a table's log.
+//! Foreign commits: finds and undoes commits that another tool wrote to a table's log.
 //!
-//! *Invariants:* a commit is ours if it says so in `commitInfo.engineInfo`, as all of ours do. The files that another tool
-//! removed from the table are still history: nothing here, and no sweep, deletes a data file.
+//! *Invariants:* every Metrolith commit identifies itself in `commitInfo.engineInfo`; all other commits are foreign.
+//! Files that another tool removed from the table still hold live samples, so neither this module nor the sweep deletes
+//! any data file of such a table.
 //!
-//! *Not here:* tools that obey the table's writer feature never get this far (`actions::TableRules`).
+//! *Not here:* the writer feature, which stops compliant tools from committing (`actions::TableRules`).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,20 +19,20 @@ use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, LogFile, TableDir};
 
-/// How the engine names itself in our commits, before its version.
+/// Prefix of `engineInfo` in Metrolith's commits; the release version follows it.
 pub(crate) const ENGINE: &str = "metrolith/";
 
-/// Log entries and data files asked for at a time.
+/// Maximum number of concurrent requests for log entries or data files.
 const REQUESTS: usize = 16;
 
 /// A version of a table that another tool wrote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForeignCommit {
-    /// The version; for what a checkpoint shows, that of the checkpoint.
+    /// The commit's version, or the checkpoint's version if the change was detected in a checkpoint.
     pub version: u64,
-    /// The tool and what it did, as it says itself.
+    /// The tool and its operation, as recorded in `commitInfo`.
     pub writer: String,
-    /// A file that it added or removed, relative to the table; `None` if it changed none.
+    /// One file that the commit added or removed, relative to the table; `None` if it changed no files.
     pub file: Option<String>,
 }
 
@@ -46,7 +47,7 @@ impl fmt::Display for ForeignCommit {
 }
 
 impl ForeignCommit {
-    /// What `lines`, those of `version`, are if they are not ours.
+    /// Describes the commit that consists of `lines`; `None` if Metrolith wrote it.
     pub(crate) fn of(version: u64, lines: &[Line]) -> Option<Self> {
         let info = lines.iter().find_map(|line| line.commit_info.as_ref());
         let said = |name: &str| info.and_then(|info| info.get(name)).and_then(Value::as_str);
@@ -62,26 +63,26 @@ impl ForeignCommit {
         Some(Self { version, writer, file })
     }
 
-    /// The same for the bytes of a log entry; `None` also if they cannot be read.
+    /// Like [`Self::of`], for an unparsed log entry. Also returns `None` if parsing fails.
     pub(crate) fn of_bytes(version: u64, bytes: &[u8]) -> Option<Self> {
         Self::of(version, &parse_lines(bytes).ok()?)
     }
 }
 
-/// What [`find`] found.
+/// The changes that other tools made to a table, as returned by [`find`].
 #[derive(Debug, Clone, Default)]
 pub struct Foreign {
     /// Versions written by other tools, oldest first.
     pub commits: Vec<ForeignCommit>,
-    /// Data files of ours that they removed from the table and that are gone from the bucket, relative to the table.
+    /// Metrolith data files that these commits removed and that no longer exist in the bucket, relative to the table.
     pub lost: Vec<String>,
-    /// Data files that they added, relative to the table; nobody needs them once the commits are undone.
+    /// Data files that these commits added, relative to the table. They are unused once the commits are undone.
     pub added: Vec<String>,
-    /// The newest version of ours.
+    /// The newest version that Metrolith wrote.
     last_own: Option<u64>,
 }
 
-/// Looks through the whole log of a table for commits of other tools.
+/// Scans a table's entire log for foreign commits.
 pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
     let versions = versions(bucket, dir).await?.entries;
     let read = |version: u64| async move {
@@ -102,7 +103,7 @@ pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
         }
     }
     drop(entries);
-    // What one of them added and a later one removed was never ours.
+    // Ignore files that one foreign commit added and a later one removed.
     let ours = removed.into_iter().filter(|path| !found.added.contains(path));
     let look = |path: String| async move {
         let exists = bucket.exists(&layout::table_file(dir, &path)).await?;
@@ -113,25 +114,25 @@ pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
     Ok(found)
 }
 
-/// Takes `found` back out of the log. May be repeated if it was interrupted, and may run beside the cluster.
+/// Undoes the commits in `found`. Safe to repeat after an interruption, and to run while the cluster is up.
 ///
-/// What stands behind our newest version goes: the cluster has decided, or will decide, these versions itself. What stands
-/// between ours is replaced by a commit that changes nothing, so that the log has no gap.
+/// Commits after Metrolith's newest version are deleted, because the cluster has assigned or will assign those version
+/// numbers itself. Earlier ones are replaced by empty commits, so that the log has no gap.
 pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &Foreign) -> Result<(), Error> {
     let Some(first) = found.commits.first().map(|commit| commit.version) else { return Ok(()) };
-    // Checkpoints go first: they would go on showing what is undone.
+    // Delete checkpoints first, or they would preserve the undone changes.
     let Versions { entries, checkpoints } = versions(bucket, dir).await?;
     let begins = (0..first).rev().take_while(|version| entries.contains(version)).last().unwrap_or(first);
     let is_whole = first > 0 && (begins == 0 || checkpoints.range(begins - 1..first).next().is_some());
     if !is_whole {
-        let reason = "the log before it is gone or was never ours: nothing would be left of the table";
+        let reason = "undoing it would destroy the table: earlier log entries are missing or not from Metrolith";
         return Err(Error::corrupt(layout::log_entry(dir, first), reason));
     }
     checkpoint::remove_from(bucket, dir, checkpoints, first).await?;
-    // From behind, so that whoever reads meanwhile finds no gap.
+    // Go from newest to oldest, so that concurrent readers never see a gap.
     for commit in found.commits.iter().rev() {
         let key = layout::log_entry(dir, commit.version);
-        // It may have been undone meanwhile, and the version be ours by now.
+        // Another run may have undone the commit, and the cluster may have written this version since.
         let found_again = bucket.get_if_exists(&key).await?;
         if found_again.and_then(|bytes| ForeignCommit::of_bytes(commit.version, &bytes)).is_none() {
             continue;
@@ -145,7 +146,7 @@ pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &Foreign) -> Result<()
     Ok(())
 }
 
-/// A commit of ours that changes nothing.
+/// Renders a Metrolith commit that changes nothing.
 fn nothing(instead_of: &str) -> Bytes {
     let info = serde_json::json!({ "commitInfo": {
         "operation": "UNDO",
@@ -155,7 +156,7 @@ fn nothing(instead_of: &str) -> Bytes {
     format!("{info}\n").into()
 }
 
-/// What a log directory holds, oldest first.
+/// The versions of the entries and checkpoints in a log directory.
 #[derive(Default)]
 pub(crate) struct Versions {
     pub(crate) entries: BTreeSet<u64>,

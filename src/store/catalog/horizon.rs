@@ -1,10 +1,10 @@
-//! What a query of recent samples has to know of a table: up to when its blocks hold samples. It is known without reading the
-//! table, so that such a query needs no bucket.
+//! Horizons: the newest timestamp in each table. They are available without loading the table, so queries of recent
+//! samples do not depend on the bucket.
 //!
-//! *Invariants:* a [`Horizon`] is never earlier than the last sample in a block of its version. It is made of a table that was
-//! read, or of the one before and the content of the next version, so that none is skipped.
+//! *Invariants:* a [`Horizon`] is never earlier than the last sample in any block of its version. It is derived from a
+//! snapshot, or from the previous horizon and the next log entry, so no version is skipped.
 //!
-//! *Not here:* the copy on this node's disk (`horizon_file`), who keeps horizons up to date (`meta::horizons`).
+//! *Not here:* persistence on the local disk (`horizon_file`), the task that updates horizons (`meta::horizons`).
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -15,34 +15,33 @@ use super::actions::{BlockTags, Line};
 use super::snapshot::{TableSnapshot, is_flush};
 use crate::model::TenantId;
 
-/// Up to when one version of a table holds samples.
+/// An upper bound on the sample timestamps in one version of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Horizon {
-    /// The version.
     pub version: u64,
     /// See [`TableSnapshot::history`].
     pub history: Option<u64>,
-    /// No block holds a sample after this time, milliseconds.
+    /// No block holds a sample after this time, in milliseconds.
     pub newest_ms: i64,
 }
 
 impl Horizon {
-    /// That of a table that was read; `None` before its first version.
+    /// Computes the horizon of a snapshot; `None` before the table's first version.
     pub fn of(table: &TableSnapshot) -> Option<Self> {
         let newest_ms = table.blocks().iter().map(|block| block.tags.range.end).max().unwrap_or(i64::MIN);
         Some(Self { version: table.version()?, history: table.history(), newest_ms })
     }
 
-    /// That of `version`, which consists of `lines` and follows `before`.
+    /// Computes the horizon of `version` from its `lines` and the `previous` version's horizon.
     pub(super) fn next(before: Option<Self>, version: u64, lines: &[Line]) -> Self {
         let newest_ms = before.map_or(i64::MIN, |before| before.newest_ms);
         let history = if is_flush(lines) { before.and_then(|before| before.history) } else { Some(version) };
         let added = lines.iter().filter_map(|line| line.add.as_ref()).map(|add| {
             match add.tags.as_ref().and_then(BlockTags::from_map) {
                 Some(tags) => tags.range.end,
-                // Its samples were in the table before.
+                // The file only rewrites samples that were already in the table.
                 None if !add.data_change => i64::MIN,
-                // Somebody else added it, and only the table as a whole says what that means.
+                // Another tool added the file. Its effect is unknown until the table is loaded.
                 None => i64::MAX,
             }
         });
@@ -50,11 +49,11 @@ impl Horizon {
     }
 }
 
-/// The horizons of all tables, as far as they are known.
+/// The known horizons, by tenant.
 #[derive(Default)]
 pub struct Horizons {
     known: Mutex<Known>,
-    /// Told when there is something to save.
+    /// Notified when there is a change to save.
     noted: Notify,
 }
 
@@ -66,17 +65,17 @@ struct Known {
 
 struct Entry {
     horizon: Horizon,
-    /// Whether it is from an earlier process; what this one reads counts more, whichever version it is.
+    /// Whether the entry was restored from disk. Any horizon that this process computes replaces it, even one of an
+    /// older version.
     is_restored: bool,
 }
 
 impl Horizons {
-    /// The horizon of a tenant's table.
     pub fn get(&self, tenant: &TenantId) -> Option<Horizon> {
         self.known.lock().all.get(tenant).map(|entry| entry.horizon)
     }
 
-    /// Takes note of what was read or decided.
+    /// Records a horizon, unless this process has already recorded one of a newer version.
     pub(super) fn note(&self, tenant: &TenantId, horizon: Horizon) {
         let mut known = self.known.lock();
         let is_older = |entry: &Entry| !entry.is_restored && entry.horizon.version > horizon.version;
@@ -89,7 +88,7 @@ impl Horizons {
         self.noted.notify_one();
     }
 
-    /// Takes over what an earlier process of this node knew, where this one knows nothing yet.
+    /// Restores the horizons that an earlier process saved, for tenants that have none yet.
     pub fn restore(&self, saved: impl IntoIterator<Item = (TenantId, Horizon)>) {
         let mut known = self.known.lock();
         for (tenant, horizon) in saved {
@@ -97,17 +96,16 @@ impl Horizons {
         }
     }
 
-    /// What was noted since this was last called.
+    /// Returns the horizons that changed since the last call.
     pub fn take_unsaved(&self) -> BTreeMap<TenantId, Horizon> {
         std::mem::take(&mut self.known.lock().unsaved)
     }
 
-    /// All of them.
     pub fn all(&self) -> BTreeMap<TenantId, Horizon> {
         self.known.lock().all.iter().map(|(tenant, entry)| (tenant.clone(), entry.horizon)).collect()
     }
 
-    /// Waits until something was noted.
+    /// Waits until a horizon changes.
     pub async fn noted(&self) {
         self.noted.notified().await;
     }
@@ -128,11 +126,11 @@ mod tests {
         TenantId::new("team-1").unwrap()
     }
 
-    /// Versions of a table: flushes, a compaction, a removal, samples from elsewhere, and a file of somebody else.
     fn dir() -> TableDir {
         TableDir::new(&tenant(), Spelling::At)
     }
 
+    /// Log entries of a table: flushes, a compaction, a removal, an import and a foreign file.
     fn contents() -> Vec<Bytes> {
         let commit = |app: &str, n, adds: &[AddFile], gone: &[RemoveFile]| actions::commit_lines(app, n, 1, adds, gone);
         let gone = |n, data_change| {
@@ -170,7 +168,7 @@ mod tests {
             assert!(known.newest_ms >= table.newest_ms, "version {version}");
             let is_certain = version < 4;
             assert!(!is_certain || known == table, "version {version}");
-            assert_eq!(known.newest_ms == i64::MAX, version == 6, "only the table says what others' files mean");
+            assert_eq!(known.newest_ms == i64::MAX, version == 6, "a foreign file makes the horizon unbounded");
             assert_eq!(read.horizons().get(&tenant()), Some(table));
         }
     }

@@ -1,10 +1,13 @@
-//! The horizons of all tables in one file on this node's disk, for the next start. `format.md` describes it.
+//! Persists the horizons of all tables in one local file, for use after a restart. See `format.md` for the format.
 //!
-//! *Invariants:* a line counts only if it is whole, and each says everything of its table: whatever is lost or damaged, the
-//! rest is right, and what is missing is read from the bucket as if there had never been a file. What belongs to another
-//! cluster or bucket counts for nothing. A change adds lines; the whole is written again only when most of it is outdated.
+//! *Invariants:*
+//! - Each line is self-contained and used only if intact. Lost or corrupt lines do not invalidate the others, and
+//!   missing horizons are read from the bucket.
+//! - A file that belongs to another cluster or bucket is ignored.
+//! - Changes are appended. The file is rewritten only when most of it is outdated, and by the first save after a start
+//!   or a write error.
 //!
-//! *Not here:* what horizons are for (`horizon`).
+//! *Not here:* computing horizons (`horizon`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -16,42 +19,42 @@ use super::horizon::Horizon;
 use crate::env::{Disk, DiskFile};
 use crate::model::TenantId;
 
-/// First words of the file, with the version of its format.
+/// The start of the file, including the format version.
 const HEADING: &str = "metrolith horizons 1";
-/// Largest file that is read: a million tenants stay below.
+/// Maximum file size to read; enough for a million tenants.
 const MAX_BYTES: u64 = 1 << 30;
-/// Outdated lines that are always allowed.
+/// Number of outdated lines that never triggers a rewrite, however few tables there are.
 const OUTDATED: usize = 10_000;
 
-/// The open file.
 pub struct HorizonFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
-    /// Cluster and bucket.
+    /// The cluster id and bucket URL, as written in the header.
     owner: String,
-    /// `None` after a failure: the next write begins anew.
+    /// `None` initially and after a write error, so that the next save rewrites the file.
     file: Option<Arc<dyn DiskFile>>,
     bytes: u64,
     lines: usize,
 }
 
 impl HorizonFile {
-    /// The file in `dir`, which need not exist, for the tables of `cluster` in the bucket at `url`; and what it says.
+    /// Opens the horizon file in `dir` and returns the horizons saved for `cluster` and the bucket at `url`. The file
+    /// need not exist.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, cluster: &str, url: &str) -> (Self, HashMap<TenantId, Horizon>) {
         let (path, owner) = (dir.join("horizons"), format!("{cluster} {url}"));
         let saved = match read(&*disk, &path) {
             Ok(text) => decode(&text, &owner),
             Err(e) if e.kind() == io::ErrorKind::NotFound => HashMap::new(),
             Err(e) => {
-                tracing::warn!(path = %path.display(), error = %e, "saved table versions cannot be read, reading them from the bucket");
+                tracing::warn!(path = %path.display(), error = %e, "cannot read saved horizons, using the bucket");
                 HashMap::new()
             }
         };
-        // Written anew at the first change: what is damaged or outdated goes.
+        // The first save rewrites the file, which drops corrupt and outdated lines.
         (Self { disk, path, owner, file: None, bytes: 0, lines: 0 }, saved)
     }
 
-    /// Adds what `changed`; `all` is written where adding is not possible or not worthwhile.
+    /// Appends `changed`. Rewrites the file from `all` instead if it is not open or has too many outdated lines.
     pub fn save(
         &mut self,
         changed: &BTreeMap<TenantId, Horizon>,
@@ -66,12 +69,13 @@ impl HorizonFile {
         }
         let lines = encode(changed);
         file.write_at(self.bytes, lines.as_bytes())?;
-        // Not synced: what a power failure takes is read from the bucket, and the log beside it is written all the time.
+        // No fsync: it would compete with the write-ahead log, and horizons lost in a power failure are read from the
+        // bucket.
         (self.bytes, self.lines, self.file) = (self.bytes + lines.len() as u64, self.lines + changed.len(), Some(file));
         Ok(())
     }
 
-    /// Replaces the file by one that says each thing once.
+    /// Atomically replaces the file with a new one that has one line per table.
     fn rewrite(&mut self, all: &BTreeMap<TenantId, Horizon>) -> io::Result<()> {
         let text = format!("{HEADING} {}\n{}", self.owner, encode(all));
         let new = self.path.with_extension("new");
@@ -88,11 +92,11 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<String> {
     let file = disk.open(path)?;
     let bytes = file.len()?;
     if bytes > MAX_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{bytes} bytes are too many")));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("file is too large: {bytes} bytes")));
     }
     let mut all = vec![0; bytes as usize];
     file.read_exact_at(0, &mut all)?;
-    // Damage is found line by line.
+    // The per-line checksums detect corruption.
     Ok(String::from_utf8_lossy(&all).into_owned())
 }
 
@@ -101,7 +105,7 @@ fn encode(horizons: &BTreeMap<TenantId, Horizon>) -> String {
     for (tenant, Horizon { version, history, newest_ms }) in horizons {
         let history = history.map_or_else(|| "-".to_owned(), |version| version.to_string());
         let line = format!("{version} {history} {newest_ms} {tenant}");
-        // A text takes whatever is written to it.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(out, "{:08x} {line}", crc32fast::hash(line.as_bytes()));
     }
     out
@@ -113,7 +117,7 @@ fn decode(text: &str, owner: &str) -> HashMap<TenantId, Horizon> {
     if heading.is_none_or(|rest| rest.trim() != owner) {
         return HashMap::new();
     }
-    // Of several lines on a table the last one is the newest.
+    // The last line for a table is the newest and overrides earlier ones.
     lines.filter_map(|line| decode_line(line.strip_suffix('\n')?)).collect()
 }
 
@@ -186,12 +190,12 @@ mod tests {
         let before = bytes(&disk);
         let mut changed = horizons(8);
         changed.pop_first();
-        file.save(&changed, || panic!("a change does not write the whole")).unwrap();
+        file.save(&changed, || panic!("a change must not rewrite the file")).unwrap();
         assert!(bytes(&disk).starts_with(&before));
         let mut expected = horizons(7);
         expected.extend(changed);
         assert_eq!(open(&disk, "c1").1, expected);
-        assert_eq!(open(&disk, "c2").1, BTreeMap::new(), "of another cluster");
+        assert_eq!(open(&disk, "c2").1, BTreeMap::new(), "another cluster's file is ignored");
     }
 
     #[test]
@@ -205,12 +209,12 @@ mod tests {
             file.write_at(at as u64, &[whole[at] ^ 0x15]).unwrap();
             let found = open(&disk, "c1").1;
             assert!(found.iter().all(|(tenant, horizon)| horizons(7).get(tenant) == Some(horizon)), "byte {at}");
-            // A line that lost its end takes the next one along.
+            // A corrupt newline also invalidates the next line.
             let least = if at <= heading { 0 } else { 1 };
             assert!((least..3).contains(&found.len()), "byte {at}: {found:?}");
             file.write_at(at as u64, &whole[at..=at]).unwrap();
         }
-        // The file is cut where the power went.
+        // Truncate the file, as a power failure would.
         let file = disk.create(&Path::new(DIR).join("horizons")).unwrap();
         file.write_at(0, &whole[..whole.len() - 1]).unwrap();
         assert_eq!(open(&disk, "c1").1.len(), 2);

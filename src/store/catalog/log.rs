@@ -1,10 +1,10 @@
-//! One version of a table in the bucket: written as an idempotent copy, read back with checks.
+//! Log entries in the bucket: idempotent writes and validated reads of single table versions.
 //!
-//! *Invariants:* a version's key never holds other bytes than those decided. Whatever the store answered to a write, the
-//! truth is what it gives back afterwards: an answer may be lost after the object landed, and a conflict may be reported
-//! though nothing landed.
+//! *Invariants:* a version's key only ever holds the bytes that meta committed. After a failed write, reading the key
+//! back determines the outcome: the response may be lost after the object was stored, and a conflict may be reported
+//! although nothing was stored.
 //!
-//! *Not here:* the order of versions and the repeats over hours (`meta::copier`).
+//! *Not here:* version ordering and retries during long outages (`meta::copier`).
 
 use bytes::Bytes;
 
@@ -15,23 +15,23 @@ use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 use crate::store::metrics::Metrics;
 
-/// Longest log entry that is read: a version holds the files of one flush or compaction, a few kilobytes each.
+/// Maximum size of a log entry to parse. A version lists the files of one flush or compaction, at a few kilobytes each.
 const ENTRY_MAX_BYTES: usize = 64 << 20;
 
-/// How a version came to be in the bucket.
+/// The outcome of a successful [`write_version`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
-    /// By this call.
+    /// This call created the entry.
     Now,
-    /// By an earlier one; the bytes are the same.
+    /// The bucket already held the same bytes.
     Before,
 }
 
-/// Makes sure that `version` of a table is in the bucket with exactly these bytes.
+/// Ensures that `version` of a table is in the bucket with exactly these bytes.
 ///
-/// Safe to repeat and to race with itself. Other bytes under the key are [`Error::Corrupt`]: two clusters write to one
-/// bucket, or someone edited the log. Looks before it writes, because some stores ignore "create only if absent" and
-/// would overwrite; the condition on the put is the second belt.
+/// Idempotent and safe to call concurrently. Different bytes under the key are [`Error::Foreign`] if another tool
+/// committed them, and otherwise [`Error::Corrupt`]: two clusters share a bucket, or the log was edited. Reads before
+/// writing, because some stores ignore put-if-absent and would overwrite; the conditional put is a second safeguard.
 pub async fn write_version(
     bucket: &Bucket,
     metrics: &Metrics,
@@ -48,7 +48,7 @@ pub async fn write_version(
             Some(commit) => Error::Foreign { tenant: dir.tenant().clone(), bucket: bucket.url().to_owned(), commit },
             None => Error::corrupt(
                 &key,
-                "holds another content than the one decided; does another cluster write to this bucket?",
+                "its content differs from the committed version; does another cluster write to this bucket?",
             ),
         })
     };
@@ -77,7 +77,7 @@ pub async fn write_version(
     }
 }
 
-/// The lines of `version`, or `None` if the bucket does not have it.
+/// Fetches and parses the log entry of `version`; `None` if it is not in the bucket.
 pub(crate) async fn read_version(bucket: &Bucket, dir: &TableDir, version: u64) -> Result<Option<Vec<Line>>, Error> {
     let key = layout::log_entry(dir, version);
     match bucket.get_if_exists(&key).await? {
@@ -86,10 +86,10 @@ pub(crate) async fn read_version(bucket: &Bucket, dir: &TableDir, version: u64) 
     }
 }
 
-/// Reads the lines stored under `key`.
+/// Parses a log entry. `key` is used only in errors.
 pub(crate) fn parse(key: &object_store::path::Path, bytes: &[u8]) -> Result<Vec<Line>, Error> {
     if bytes.len() > ENTRY_MAX_BYTES {
-        return Err(Error::corrupt(key, format_args!("a log entry of {} bytes", bytes.len())));
+        return Err(Error::corrupt(key, format_args!("log entry is too large: {} bytes", bytes.len())));
     }
     actions::parse_lines(bytes).map_err(|e| Error::corrupt(key, e))
 }

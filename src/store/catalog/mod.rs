@@ -2,10 +2,20 @@
 //!
 //! A tenant's table as a Delta Lake log in the bucket.
 //!
-//! *Invariants:* the bytes of a version never change once decided; writing them is a copy that may be repeated by anyone.
-//! A [`TableSnapshot`] never changes: a newer version is a new snapshot.
+//! *Invariants:* the bytes of a version never change once meta has committed them, so any node may repeat the write to
+//! the bucket. A [`TableSnapshot`] is immutable: a newer version is a new snapshot.
 //!
-//! *Not here:* which version comes next (`meta::state`).
+//! *Terms:*
+//! - *pending* version: committed in meta, but possibly not yet in the bucket.
+//! - *foreign* commit, file or checkpoint: written by another Delta tool.
+//! - *hint*: the file `_last_checkpoint`, which points to the newest checkpoint.
+//!
+//! *Flow:*
+//! 1. [`actions`] renders a commit, and meta assigns its version.
+//! 2. [`write_version`] copies the commit to the bucket.
+//! 3. [`Tables`] replays the log into a [`TableSnapshot`] and updates the table's [`Horizon`].
+//!
+//! *Not here:* assigning version numbers (`meta::state`).
 
 pub mod actions;
 mod base;

@@ -1,7 +1,8 @@
 //! A table at one version: its files, by block and time.
 //!
-//! *Invariants:* immutable; built from an older snapshot and the lines of the next version. Every file of a block is in the
-//! same snapshot, because they were added in one commit. Blocks are sorted by their first timestamp, then by name.
+//! *Invariants:* a snapshot is immutable, and is built from an older snapshot and the next log entry. A snapshot has
+//! all files of a block or none, because one commit adds them. Blocks are sorted by first timestamp, then by resolution
+//! and name.
 //!
 //! *Not here:* fetching (`tables`), reading the files (`block`).
 
@@ -16,7 +17,8 @@ use crate::block::{self, FileRef, Kind};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
-/// How long a removed file is remembered, so that whoever still reads an older version finds it, milliseconds.
+/// How long the tombstone of a removed file is kept, in milliseconds. It protects the file for readers of older
+/// versions.
 pub const TOMBSTONE_MS: i64 = 48 * 3600 * 1000;
 
 /// One Parquet file of a block.
@@ -24,24 +26,22 @@ pub const TOMBSTONE_MS: i64 = 48 * 3600 * 1000;
 pub struct BlockFile {
     /// `series`, `timelines`, `samples`, `histograms` or `exemplars`.
     pub kind: String,
-    /// Its key in the bucket.
+    /// Object key in the bucket.
     pub key: Path,
-    /// Its size in bytes.
+    /// File size in bytes.
     pub size: u64,
-    /// Number of rows.
     pub rows: u64,
 }
 
-/// A block as the planner sees it.
+/// A block's catalog metadata, used for planning.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
-    /// Its name.
     pub name: BlockName,
     /// `raw`, `5m` or `1h`.
     pub resolution: String,
-    /// Time range, origin and size as the writer noted them.
+    /// Time range, origin and sample count, as recorded by the writer.
     pub tags: BlockTags,
-    /// Its files, by kind.
+    /// One file per kind.
     pub files: Vec<BlockFile>,
 }
 
@@ -51,7 +51,7 @@ impl Block {
         self.files.iter().find(|file| file.kind == kind)
     }
 
-    /// Its files as its reader wants them.
+    /// Returns the files in the form that the block reader takes.
     pub fn file_refs(&self) -> Result<Vec<FileRef>, block::Error> {
         let unknown = |file: &BlockFile| block::Error::Corrupt {
             path: file.key.to_string(),
@@ -64,7 +64,7 @@ impl Block {
         self.files.iter().map(file_ref).collect()
     }
 
-    /// Bytes of all its files.
+    /// Total size of the block's files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|file| file.size).sum()
     }
@@ -80,9 +80,9 @@ pub struct TableSnapshot {
     foreign: Option<Arc<ForeignCommit>>,
     pub(crate) protocol: Option<Protocol>,
     pub(crate) meta_data: Option<MetaData>,
-    /// By path relative to the table.
+    /// Live files, by path relative to the table.
     pub(crate) files: BTreeMap<String, Arc<Add>>,
-    /// By path relative to the table.
+    /// Tombstones, by path relative to the table.
     pub(crate) removed: BTreeMap<String, Arc<Remove>>,
     pub(crate) txns: BTreeMap<String, u64>,
     blocks: Vec<Arc<Block>>,
@@ -105,34 +105,33 @@ impl TableSnapshot {
         }
     }
 
-    /// Whose table it is.
     pub fn tenant(&self) -> &TenantId {
         self.dir.tenant()
     }
 
-    /// Where it is.
     pub fn dir(&self) -> &TableDir {
         &self.dir
     }
 
-    /// The version, `None` before the first.
+    /// `None` before the table's first version.
     pub fn version(&self) -> Option<u64> {
         self.version
     }
 
-    /// The last version (or that of the checkpoint this was read from) in which samples came or went: flushes of shards
-    /// only move what their heads showed before, and compactions what is in other blocks, so they do not count.
+    /// The last version that added or deleted samples, or the version of the checkpoint that this snapshot started
+    /// from. Flushes and compactions do not count: they only move samples that were already visible in heads or other
+    /// blocks.
     pub fn history(&self) -> Option<u64> {
         self.history
     }
 
-    /// The first version in which another tool added or removed files: history may be missing from here, and its files must
-    /// stay.
+    /// The first commit in which another tool added or removed files. If there is one, this snapshot may be missing
+    /// samples, and the table's files must not be deleted.
     pub fn foreign(&self) -> Option<&ForeignCommit> {
         self.foreign.as_deref()
     }
 
-    /// All blocks, by first timestamp.
+    /// All blocks, sorted by first timestamp.
     pub fn blocks(&self) -> &[Arc<Block>] {
         &self.blocks
     }
@@ -148,17 +147,17 @@ impl TableSnapshot {
         self.meta_data.as_ref().map_or("", |m| &m.id)
     }
 
-    /// Version of the columns the table was last given.
+    /// The table's current schema version, or 0 if it has none.
     pub fn schema_version(&self) -> u32 {
         self.meta_data.as_ref().map_or(0, MetaData::schema_version)
     }
 
-    /// Last transaction per application: how far each shard has flushed.
+    /// The last transaction version per application id. For a shard, this is its last flush sequence number.
     pub fn transactions(&self) -> &BTreeMap<String, u64> {
         &self.txns
     }
 
-    /// When the newest file of a block was written, milliseconds; `None` for a block of another version.
+    /// Modification time of the block's newest file, in milliseconds; `None` if the block is not in this version.
     pub fn written_ms(&self, block: &Block) -> Option<i64> {
         let add = |file: &BlockFile| self.files.get(&layout::relative_to_table(&self.dir, &file.key)?);
         block.files.iter().filter_map(|file| Some(add(file)?.modification_time)).max()
@@ -169,16 +168,17 @@ impl TableSnapshot {
         self.files.contains_key(relative)
     }
 
-    /// When a file (given relative to the table) was removed, milliseconds; `None` if it was not, or long ago.
+    /// Removal time of a file (given relative to the table), in milliseconds; `None` if the file was not removed or its
+    /// tombstone has expired.
     pub fn removed_at(&self, relative: &str) -> Option<i64> {
         self.removed.get(relative).and_then(|remove| remove.deletion_timestamp)
     }
 
-    /// The snapshot after `lines` made `version`.
+    /// Advances the snapshot to `version` by applying that version's `lines`.
     pub(crate) fn apply(&mut self, version: u64, lines: Vec<Line>) -> Result<(), String> {
         let next = self.version.map_or(0, |v| v + 1);
         if version != next {
-            return Err(format!("version {version} cannot follow, expected {next}"));
+            return Err(format!("version {version} is out of order, expected {next}"));
         }
         if self.foreign.is_none() {
             self.foreign = ForeignCommit::of(version, &lines).filter(|commit| commit.file.is_some()).map(Arc::new);
@@ -203,7 +203,7 @@ impl TableSnapshot {
     pub(crate) fn apply_line(&mut self, line: Line) -> Result<(), String> {
         if let Some(protocol) = line.protocol {
             if protocol.min_reader_version > Protocol::READER_VERSION {
-                return Err(format!("another tool made it need Delta reader version {}", protocol.min_reader_version));
+                return Err(format!("another tool set unsupported reader version {}", protocol.min_reader_version));
             }
             self.protocol = Some(protocol);
         }
@@ -212,7 +212,7 @@ impl TableSnapshot {
         }
         if let Some(txn) = line.txn {
             let version =
-                u64::try_from(txn.version).map_err(|_| format!("transaction of {} is negative", txn.app_id))?;
+                u64::try_from(txn.version).map_err(|_| format!("txn version of {} is negative", txn.app_id))?;
             self.txns.insert(txn.app_id, version);
         }
         if let Some(remove) = line.remove {
@@ -230,16 +230,16 @@ impl TableSnapshot {
         (self.version, self.history) = (Some(version), Some(version));
         let untagged = self.files.values().find(|add| add.tags.as_ref().and_then(BlockTags::from_map).is_none());
         self.foreign = untagged.map(|add| {
-            let (writer, file) = ("another tool, or one before it".to_owned(), Some(add.path.clone()));
+            let (writer, file) = ("another tool (or an earlier version was)".to_owned(), Some(add.path.clone()));
             Arc::new(ForeignCommit { version, writer, file })
         });
     }
 
-    /// Groups the files into blocks; to be called once after the last change.
+    /// Groups the files into blocks. Call once after the last change.
     pub(crate) fn index(&mut self) {
         let mut blocks: BTreeMap<(String, BlockName), Block> = BTreeMap::new();
         for add in self.files.values() {
-            // A file that is not named and tagged as ours was added by another tool, see `foreign`.
+            // A file without a Metrolith name and tags was added by another tool; see `foreign`.
             let Some((file, tags)) = DataFile::parse(&add.path).zip(add.tags.as_ref().and_then(BlockTags::from_map))
             else {
                 continue;
@@ -263,8 +263,8 @@ impl TableSnapshot {
     }
 }
 
-/// Whether a version takes no sample away and adds only those that shards flushed in it; what it says changes no data
-/// (a compaction) does neither.
+/// Whether a commit deletes no samples and adds only samples flushed by the committing shard. Actions with
+/// `dataChange: false` (compactions) neither add nor delete samples.
 pub(super) fn is_flush(lines: &[Line]) -> bool {
     let flushed = |add: &Add| {
         let origin = add.tags.as_ref().and_then(BlockTags::from_map).and_then(|tags| tags.epoch.zip(tags.shard));

@@ -1,10 +1,10 @@
-//! The newest known snapshot of every table, brought up to date version by version.
+//! A cache of the newest known snapshot of every table, refreshed incrementally.
 //!
-//! *Invariants:* [`Tables::at`] never answers an older version than asked for. A refresh reads each version once, from the
-//! commits still on their way if the caller has them, else from the bucket; concurrent callers share it. What is read is noted
-//! in the [`Horizons`].
+//! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
+//! the caller's pending commits if it is there, otherwise from the bucket. Concurrent callers share one refresh. Every
+//! refresh updates the [`Horizons`].
 //!
-//! *Not here:* which version is the newest (`meta::state`; a reader without a cluster lists the bucket).
+//! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,10 +24,10 @@ use crate::store::error::Error;
 use crate::store::layout::{self, LogFile, TableDir};
 use crate::store::metrics::Metrics;
 
-/// Log entries fetched at a time.
+/// Maximum number of log entries fetched concurrently.
 const FETCHES: usize = 16;
 
-/// The tables of a bucket, as far as they were asked for.
+/// The tables of a bucket, loaded on demand.
 pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
@@ -35,7 +35,7 @@ pub struct Tables {
     horizons: Horizons,
 }
 
-/// One table: the snapshot, and who may bring it up to date.
+/// A table's cached snapshot, and the lock that serialises its refreshes.
 #[derive(Default)]
 struct Slot {
     current: arc_swap::ArcSwapOption<TableSnapshot>,
@@ -43,18 +43,17 @@ struct Slot {
 }
 
 impl Tables {
-    /// The tables of `bucket`; nothing is read yet.
+    /// Creates an empty cache without accessing `bucket`.
     pub fn new(bucket: Bucket, metrics: Metrics) -> Self {
         Self { bucket: bucket.timely(), metrics, slots: Mutex::default(), horizons: Horizons::default() }
     }
 
-    /// Up to when tables hold samples.
     pub fn horizons(&self) -> &Horizons {
         &self.horizons
     }
 
-    /// Up to when the table in `dir` holds samples at `version` or newer, if that is known without the bucket. `pending` gives
-    /// the bytes of versions that may not be there yet.
+    /// Returns the table's horizon at `version` or newer; `None` if that would require reading the bucket. `pending`
+    /// supplies the bytes of versions that may not be in the bucket yet.
     pub fn horizon(&self, dir: &TableDir, version: u64, pending: impl Fn(u64) -> Option<Bytes>) -> Option<Horizon> {
         let mut horizon = self.horizons.get(dir.tenant());
         if horizon.is_some_and(|known| known.version >= version) {
@@ -67,13 +66,12 @@ impl Tables {
         horizon.inspect(|horizon| self.horizons.note(dir.tenant(), *horizon))
     }
 
-    /// Where they are.
     pub fn bucket(&self) -> &Bucket {
         &self.bucket
     }
 
-    /// The table in `dir` at `version` or newer. `pending` gives the bytes of versions that may not be in the bucket yet.
-    /// No version means that nothing was ever committed: the empty table.
+    /// Returns the table at `version` or newer. `pending` supplies the bytes of versions that may not be in the bucket
+    /// yet. A `version` of `None` means that the caller has seen no commit, and returns the cached or the empty table.
     pub async fn at(
         &self,
         dir: &TableDir,
@@ -96,7 +94,8 @@ impl Tables {
             Some(known) if known.version() >= version.checked_sub(checkpoint::EVERY) => {
                 self.advance((*known).clone(), version, &pending).await?
             }
-            // Queries of recent samples do not need the table, so the one that is known may be old: a checkpoint is nearer.
+            // Queries of recent samples do not refresh the table, so the cached snapshot may be far behind. Starting
+            // from a checkpoint is then cheaper.
             _ => self.read(dir, version, &pending).await?,
         };
         let snapshot = Arc::new(snapshot);
@@ -107,13 +106,13 @@ impl Tables {
         Ok(snapshot)
     }
 
-    /// The table in `dir` at the newest version in the bucket; for readers that know no cluster.
+    /// Returns the table at the newest version in the bucket. For readers that run without a cluster.
     pub async fn latest(&self, dir: &TableDir) -> Result<Arc<TableSnapshot>, Error> {
         let version = newest_version(&self.bucket, dir).await?;
         self.at(dir, version, |_| None).await
     }
 
-    /// The table in `dir` at exactly `version`, from the bucket alone; not kept.
+    /// Returns the table at exactly `version`, ignoring pending commits. Does not cache the result.
     pub async fn exactly(&self, dir: &TableDir, version: u64) -> Result<Arc<TableSnapshot>, Error> {
         if let Some(snapshot) = self.slot(dir).current.load_full().filter(|s| s.version() == Some(version)) {
             return Ok(snapshot);
@@ -121,13 +120,13 @@ impl Tables {
         Ok(Arc::new(self.read(dir, version, &|_| None).await?))
     }
 
-    /// Every table in the bucket, by tenant; directories whose names are no tenants are reported and skipped.
+    /// Lists the tables in the bucket, sorted by tenant. Logs and skips directories that are not valid tenant names.
     pub async fn all(&self) -> Result<Vec<TableDir>, Error> {
         let mut tables = Vec::new();
         for directory in self.bucket.list_directories(&layout::tables()).await? {
             match TableDir::parse(&directory) {
                 Some(table) => tables.push(table),
-                None => tracing::warn!(%directory, "not a tenant's table, skipped"),
+                None => tracing::warn!(%directory, "skipping a directory that is not a tenant's table"),
             }
         }
         tables.sort();
@@ -138,14 +137,15 @@ impl Tables {
         self.slots.lock().entry(dir.clone()).or_default().clone()
     }
 
-    /// The table at `to`, from nothing that was known before.
+    /// Loads the table at version `to` without using the cached snapshot.
     async fn read(
         &self,
         dir: &TableDir,
         to: u64,
         pending: &(impl Fn(u64) -> Option<Bytes> + Send + Sync),
     ) -> Result<TableSnapshot, Error> {
-        // What is on its way may stand in the bucket as another tool's version of the same number, checkpoint and all.
+        // Skip checkpoints of pending versions: another tool may have written an entry and a checkpoint with that
+        // number.
         let is_copied = |version| version <= to && pending(version).is_none();
         let base = Base::find(&self.bucket, dir, is_copied).await?;
         match (self.advance(base.snapshot, to, pending).await, base.spare) {

@@ -1,4 +1,4 @@
-//! A table's log as a whole: written, read back, brought up to date, checkpointed, damaged.
+//! Tests of a table's log: writes, reads, refreshes, checkpoints and corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -82,7 +82,7 @@ async fn write_versions(bucket: &Bucket, versions: std::ops::Range<u64>) {
 #[test]
 fn lines_are_pinned() {
     let text = String::from_utf8(content(0).to_vec()).unwrap().replace(env!("CARGO_PKG_VERSION"), "VERSION");
-    assert_eq!(text, include_str!("golden_version_0.json"), "tables in buckets look like this");
+    assert_eq!(text, include_str!("golden_version_0.json"), "the stored format must not change");
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn flushes_leave_the_past_as_it_is_and_other_commits_do_not() {
     write(5, "compactor", files_of_flush(5), vec![rewritten]).await;
     assert_eq!(history(5).await, Some(4), "a compaction changes no data");
     write(6, "importer", files_of_flush(6), vec![]).await;
-    assert_eq!(history(6).await, Some(6), "not of the shard whose transaction it is");
+    assert_eq!(history(6).await, Some(6), "the files were not committed by their shard");
     let mut several = files_of_flush(7);
     several[1].tags.shard = None;
     write(7, "shard-1-3", several, vec![]).await;
@@ -177,7 +177,7 @@ async fn refreshes_read_each_version_once_and_pending_ones_not_at_all() {
     assert_eq!(tables.at(&dir(), None, |_| None).await.unwrap().version(), None);
     tables.at(&dir(), Some(2), |_| None).await.unwrap();
     assert_eq!(metrics.versions_read.get(), 3);
-    // Versions 3 and 4 are decided, not yet copied.
+    // Versions 3 and 4 are committed in meta but not yet copied to the bucket.
     let pending = |version| (version >= 3).then(|| content(version));
     let newest = tables.at(&dir(), Some(4), pending).await.unwrap();
     assert_eq!((newest.version(), newest.blocks().len(), metrics.versions_read.get()), (Some(4), 5, 3));
@@ -229,7 +229,7 @@ async fn a_damaged_checkpoint_costs_time_and_nothing_else() {
         damaged[at] ^= 0x55;
         damaged.truncate(whole.len() - at % 3);
         bucket.put(&key, damaged.into()).await.unwrap();
-        // A flip inside a value may go unseen by Parquet; the table's shape must hold all the same.
+        // Parquet may not detect flipped bits inside a value; the table must still load at the right version.
         let read = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
         assert_eq!(read.version(), Some(2));
     }
@@ -257,7 +257,7 @@ proptest! {
         if let Ok(lines) = actions::parse_lines(&bytes) {
             let _ = snapshot.apply(0, lines);
         }
-        // And a real one with a hole in it.
+        // Also try a valid entry that is truncated and ends in random bytes.
         let whole = content(0);
         bytes.truncate(20);
         let mut damaged = whole[..cut.min(whole.len())].to_vec();

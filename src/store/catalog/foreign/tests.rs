@@ -1,4 +1,4 @@
-//! What other tools do to a table's log, and what is left of it afterwards.
+//! Tests for detecting and undoing other tools' changes to a table's log.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ async fn write_ours(bucket: &Bucket, versions: std::ops::Range<u64>) {
     }
 }
 
-/// Replaces the files of the flush `of` by one of another tool, as its compaction would.
+/// Simulates another tool's compaction: replaces the files of flush number `flush` with one foreign file.
 async fn write_theirs(bucket: &Bucket, version: u64, of: u64) {
     let mut text = THEIRS.to_owned();
     for add in files_of_flush(of) {
@@ -54,7 +54,7 @@ async fn write_theirs(bucket: &Bucket, version: u64, of: u64) {
     bucket.put(&layout::log_entry(&dir(), version), text.into()).await.unwrap();
 }
 
-/// Writes `snapshot` with a field that other tools have and we do not.
+/// Writes a checkpoint of `snapshot` with an `add` field that only other tools write.
 async fn write_their_checkpoint(bucket: &Bucket, snapshot: &TableSnapshot) {
     checkpoint::write(bucket, snapshot).await.unwrap();
     let key = layout::checkpoint(&dir(), snapshot.version().unwrap());
@@ -90,13 +90,13 @@ async fn a_commit_of_another_tool_is_named_and_taken_back() {
     write_ours(&bucket, 0..3).await;
     assert!(find(&bucket, &dir()).await.unwrap().commits.is_empty());
     assert_eq!(latest(&bucket).await.foreign(), None);
-    // One between ours, as in a cluster that was made over it, and two at the end.
+    // One foreign commit between Metrolith's, as if a cluster had been bootstrapped on top of it, and two at the end.
     write_theirs(&bucket, 3, 0).await;
     write_ours(&bucket, 4..6).await;
     write_theirs(&bucket, 6, 1).await;
     write_theirs(&bucket, 7, 2).await;
     let damaged = latest(&bucket).await;
-    assert_eq!(damaged.blocks().len(), 2, "of five");
+    assert_eq!(damaged.blocks().len(), 2, "three of five blocks were removed");
     let named = damaged.foreign().unwrap();
     assert_eq!((named.version, named.writer.as_str()), (3, "delta-rs:1.6 (OPTIMIZE)"));
     checkpoint::write(&bucket, &damaged).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_commit_of_another_tool_is_named_and_taken_back() {
     assert_eq!((mended.version(), mended.blocks().len(), mended.foreign()), (Some(5), 5, None));
     undo(&bucket, &dir(), &found).await.unwrap();
     assert!(find(&bucket, &dir()).await.unwrap().commits.is_empty());
-    assert_eq!(latest(&bucket).await.blocks(), mended.blocks(), "a repeat changes nothing");
+    assert_eq!(latest(&bucket).await.blocks(), mended.blocks(), "undo is idempotent");
 }
 
 #[tokio::test]
@@ -127,7 +127,7 @@ async fn a_table_that_began_with_another_tool_is_left_alone() {
     let bucket = Bucket::open("memory://").unwrap();
     write_theirs(&bucket, 0, 0).await;
     let found = find(&bucket, &dir()).await.unwrap();
-    assert!(undo(&bucket, &dir(), &found).await.unwrap_err().to_string().contains("never ours"));
+    assert!(undo(&bucket, &dir(), &found).await.unwrap_err().to_string().contains("not from Metrolith"));
     assert!(bucket.exists(&layout::log_entry(&dir(), 0)).await.unwrap());
 }
 
@@ -136,7 +136,7 @@ async fn another_tools_checkpoint_is_used_only_where_the_log_was_shortened() {
     let bucket = Bucket::open("memory://").unwrap();
     write_ours(&bucket, 0..4).await;
     let whole = latest(&bucket).await;
-    // What a tool that has removed a flush would write, under the number of a version that is ours.
+    // A foreign checkpoint that lacks one flush, at a version that Metrolith wrote.
     let mut theirs = (*whole).clone();
     theirs.files.retain(|path, _| files_of_flush(0).iter().all(|add| add.file.relative() != *path));
     write_their_checkpoint(&bucket, &theirs).await;
@@ -144,8 +144,8 @@ async fn another_tools_checkpoint_is_used_only_where_the_log_was_shortened() {
     for version in 0..3 {
         bucket.delete(&layout::log_entry(&dir(), version)).await.unwrap();
     }
-    assert_eq!(latest(&bucket).await.blocks().len(), 3, "better than nothing");
-    // One of ours is preferred, also if it is older.
+    assert_eq!(latest(&bucket).await.blocks().len(), 3, "falls back to the foreign checkpoint");
+    // A Metrolith checkpoint is preferred even if it is older.
     write_ours(&bucket, 4..5).await;
     checkpoint::write(&bucket, &whole).await.unwrap();
     theirs.set_version(4);
