@@ -1,9 +1,20 @@
 //! The bucket: opened from a URL, with retries, timeouts and a start-up probe.
 //!
-//! *Invariants:* a write that was answered is durable: on `file://` the file and its directories are fsynced, because the
-//! write-ahead log is purged on the strength of it. An error names the key and what was tried.
+//! *Invariants:*
+//! - An acknowledged write is durable. On `file://` the file and its directories are fsynced, because purging the
+//!   write-ahead log relies on this.
+//! - Every request error names the key and the operation.
 //!
-//! *Not here:* which keys there are (`layout`), retries over hours (`meta::copier`), the cache.
+//! *Terms:*
+//! - *conditional put*: a write that succeeds only if the key does not exist.
+//! - *start-up probe*: a check of the operations that a node needs from the bucket.
+//!
+//! *Flow:*
+//! 1. [`Bucket::open`] builds the client without sending a request.
+//! 2. [`Bucket::probe`] checks access, and [`Bucket::claim`] records the owning cluster.
+//! 3. Queries read through [`Bucket::fail_fast`]; background jobs use the bucket directly.
+//!
+//! *Not here:* key names (`layout`), retries over hours (`meta::copier`), caching (`cache`).
 
 use std::fmt;
 use std::path::Path as FsPath;
@@ -30,22 +41,22 @@ use super::layout;
 use super::mounted::Mounted;
 use super::timely::Timely;
 
-/// Objects above this are uploaded in parts, so that a lost connection costs one part.
+/// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
-/// Parts of one upload on their way at a time. They share the way, and each must arrive within a request's time: with more an
-/// upload over a slow one would never end.
+/// Maximum concurrent parts per upload. Parts share bandwidth and each must finish within the request timeout, so with
+/// more of them an upload over a slow link would never complete.
 const PARTS_IN_FLIGHT: usize = 2;
-/// Longest one request may take, body included, unless `AWS_TIMEOUT`, `GOOGLE_TIMEOUT` or `AZURE_TIMEOUT` says otherwise.
+/// Default timeout per request, including the body. `AWS_TIMEOUT`, `GOOGLE_TIMEOUT` or `AZURE_TIMEOUT` overrides it.
 const REQUEST_TIMEOUT: &str = "60 seconds";
 
-/// What the bucket does with "create only if absent", as the probe found it.
+/// The bucket's support for "create only if absent", as detected by the probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionalPut {
     /// A second create is refused.
     Enforced,
-    /// A second create overwrites: the first line of defence is to look before writing.
+    /// A second create overwrites the object, so writers must check for it first.
     Ignored,
-    /// The store does not know the operation.
+    /// The store does not implement the operation.
     Unsupported,
 }
 
@@ -59,11 +70,11 @@ impl fmt::Display for ConditionalPut {
     }
 }
 
-/// An opened bucket; a cheap handle.
+/// A handle to an open bucket; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
-    /// The same for those who are waited for.
+    /// `store` with a short idle timeout on reads, for queries.
     timely: Arc<dyn ObjectStore>,
     url: Arc<str>,
 }
@@ -113,10 +124,10 @@ impl Bucket {
         Ok(Self::over(Arc::new(Mounted::new(store, dir)), &format!("file://{}", dir.display())))
     }
 
-    /// A bucket over any store; `url` is for messages.
+    /// Wraps any object store. `url` appears in messages, and a `file://` URL marks the store as a directory.
     pub fn over(store: Arc<dyn ObjectStore>, url: &str) -> Self {
         let url: Arc<str> = url.into();
-        // The kernel keeps whoever reads a directory waiting, and gives whole files.
+        // Directory reads get no idle timeout: they block in the kernel, and return files rather than streams.
         let timely: Arc<dyn ObjectStore> = match url.starts_with("file://") {
             true => Arc::clone(&store),
             false => Arc::new(Timely::over(Arc::clone(&store), Arc::clone(&url))),
@@ -124,27 +135,27 @@ impl Bucket {
         Self { store, timely, url }
     }
 
-    /// The same bucket for those who are waited for: what does not come soon is an error that names the bucket.
+    /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
     pub fn timely(&self) -> Self {
         Self { store: Arc::clone(&self.timely), ..self.clone() }
     }
 
-    /// The URL it was opened with; holds no credentials.
+    /// The URL that the bucket was opened with; contains no credentials.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Where it is, if it is a directory.
+    /// The local path, if the bucket is a directory.
     pub fn directory(&self) -> Option<&FsPath> {
         self.url.strip_prefix("file://").map(FsPath::new)
     }
 
-    /// The store, for readers of ranges.
+    /// The underlying store, for range reads.
     pub fn store(&self) -> &Arc<dyn ObjectStore> {
         &self.store
     }
 
-    /// Writes a whole object, replacing what is there; large ones in parts.
+    /// Writes or overwrites an object. Large objects use a multipart upload.
     pub async fn put(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
         let failed = |e| Error::bucket("put", key, e);
         if bytes.len() <= MULTIPART_BYTES {
@@ -156,10 +167,9 @@ impl Bucket {
         while !rest.is_empty() {
             let part = rest.split_to(rest.len().min(MULTIPART_BYTES / 2));
             if let Err(e) = parts.wait_for_capacity(PARTS_IN_FLIGHT).await {
-                // The part's error is what the caller must see; an abort that fails too leaves parts to the bucket's
-                // own lifecycle rule.
+                // Return the part's error. If the abort also fails, the bucket's lifecycle rule has to clean up.
                 if let Err(abort) = parts.abort().await {
-                    tracing::debug!(%key, error = %abort, "abort of a failed upload failed");
+                    tracing::debug!(%key, error = %abort, "cannot abort failed multipart upload");
                 }
                 return Err(failed(e));
             }
@@ -168,13 +178,12 @@ impl Bucket {
         parts.finish().await.map(|_| ()).map_err(failed)
     }
 
-    /// Writes an object only if there is none; what the store makes of the condition is its own affair
-    /// ([`ConditionalPut`]).
+    /// Writes an object only if it does not exist. Not every store enforces this; see [`ConditionalPut`].
     pub async fn create(&self, key: &Path, bytes: Bytes) -> Result<(), object_store::Error> {
         let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
         let answer = self.store.put_opts(key, PutPayload::from_bytes(bytes), options).await;
         answer.map(drop).map_err(|e| match e {
-            // What stores answer that do not know the header.
+            // Stores that do not support the conditional header respond with 501.
             object_store::Error::Generic { .. } if e.to_string().contains("501 Not Implemented") => {
                 let operation = "create only if absent".into();
                 object_store::Error::NotImplemented { operation, implementer: self.url.to_string() }
@@ -183,7 +192,7 @@ impl Bucket {
         })
     }
 
-    /// A whole object.
+    /// Reads an entire object.
     pub async fn get(&self, key: &Path) -> Result<Bytes, Error> {
         let failed = |e| Error::bucket("get", key, e);
         let found = match self.store.get(key).await {
@@ -195,10 +204,11 @@ impl Bucket {
         found.map_err(failed)?.bytes().await.map_err(failed)
     }
 
-    /// S3 answers 403 for a missing object to callers who may not list the bucket, and some stores answer it to all.
+    /// Lists the key to distinguish a denied read from a missing object. S3 returns 403 for a missing object to callers
+    /// without list permission, and some stores return it to all callers.
     async fn denied_or_missing(&self, key: &Path, denied: object_store::Error) -> object_store::Error {
         let path = key.to_string();
-        // Keys are encoded already. Without a place to begin at, all of the folder is listed.
+        // Keys are already encoded. If the offset does not parse, the entire folder is listed.
         let before = Path::parse(&path[..path.floor_char_boundary(path.len().saturating_sub(1))]).unwrap_or_default();
         let folder = Path::from_iter(key.parts().take(key.parts().count().saturating_sub(1)));
         let mut found = self.store.list_with_offset(Some(&folder), &before);
@@ -215,7 +225,7 @@ impl Bucket {
         object_store::Error::NotFound { path, source: denied.into() }
     }
 
-    /// A whole object, or `None` if there is none.
+    /// Reads an entire object, or returns `None` if it does not exist.
     pub async fn get_if_exists(&self, key: &Path) -> Result<Option<Bytes>, Error> {
         match self.get(key).await {
             Ok(bytes) => Ok(Some(bytes)),
@@ -224,7 +234,6 @@ impl Bucket {
         }
     }
 
-    /// Whether there is an object.
     pub async fn exists(&self, key: &Path) -> Result<bool, Error> {
         match self.store.head(key).await {
             Ok(_) => Ok(true),
@@ -239,7 +248,7 @@ impl Bucket {
         }
     }
 
-    /// All objects below `prefix`, after `offset` if one is given; the order is the store's.
+    /// Lists the objects under `prefix`, starting after `offset` if given. The order depends on the store.
     pub fn list(&self, prefix: &Path, offset: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta, Error>> {
         let found = match offset {
             Some(offset) => self.store.list_with_offset(Some(prefix), offset),
@@ -249,13 +258,13 @@ impl Bucket {
         found.map(move |object| object.map_err(|e| Error::bucket("list", &prefix, e))).boxed()
     }
 
-    /// The directories right below `prefix`.
+    /// Lists the immediate subdirectories of `prefix`.
     pub async fn list_directories(&self, prefix: &Path) -> Result<Vec<Path>, Error> {
         let found = self.store.list_with_delimiter(Some(prefix)).await.map_err(|e| Error::bucket("list", prefix, e))?;
         Ok(found.common_prefixes)
     }
 
-    /// Removes an object; one that is gone already is no error.
+    /// Deletes an object. A missing object is not an error.
     pub async fn delete(&self, key: &Path) -> Result<(), Error> {
         match self.store.delete(key).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -263,8 +272,8 @@ impl Bucket {
         }
     }
 
-    /// Writes, reads, creates again, lists and deletes a small object under `_metrolith/probe/<who>`: says at start-up what
-    /// would otherwise fail at the first flush, and what the store makes of conditional puts.
+    /// Writes, reads, conditionally creates, lists and deletes a small object at `_metrolith/probe/<node>`, so that
+    /// problems appear at start-up instead of at the first flush. Returns the store's support for conditional puts.
     pub async fn probe(&self, who: &str) -> Result<ConditionalPut, Error> {
         let key = Path::from(layout::PROBE).join(who);
         let step = |step: &'static str, e: Error| Error::Probe { url: self.url.to_string(), step, source: Box::new(e) };
@@ -272,7 +281,7 @@ impl Bucket {
         self.put(&key, first.clone()).await.map_err(|e| step("written", e))?;
         let found = self.get(&key).await.map_err(|e| step("read", e))?;
         if found != first {
-            return Err(step("read", Error::corrupt(&key, "other bytes than were just written")));
+            return Err(step("read", Error::corrupt(&key, "content differs from the bytes just written")));
         }
         let conditional = match self.create(&key, second.clone()).await {
             Ok(()) => ConditionalPut::Ignored,
@@ -293,14 +302,14 @@ impl Bucket {
             seen |= object.map_err(|e| step("listed", e))?.location == key;
         }
         if !seen {
-            tracing::warn!(bucket = %self.url, "the bucket's listing misses an object that was just written");
+            tracing::warn!(bucket = %self.url, "bucket listing omits an object that was just written");
         }
         self.delete(&key).await.map_err(|e| step("deleted from", e))?;
         Ok(conditional)
     }
 }
 
-/// One request is repeated for at most half a minute: whoever waits longer repeats the whole operation.
+/// Retries a request for at most 30 s. Callers that can wait longer retry the entire operation.
 fn retry() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {
@@ -313,7 +322,7 @@ fn retry() -> RetryConfig {
     }
 }
 
-/// How long a request may take: what the environment says, or long enough for a part on a slow way.
+/// Reads the request timeout from the environment. The default is long enough to upload a part over a slow link.
 fn timeout(variable: &str) -> String {
     std::env::var(variable).unwrap_or_else(|_| REQUEST_TIMEOUT.to_owned())
 }
@@ -370,7 +379,7 @@ mod tests {
             }
             if answer == Fault::Denied {
                 let found = bucket.get_if_exists(&there).await;
-                assert!(found.is_err(), "it is there, and may not be read: {found:?}");
+                assert!(found.is_err(), "an unreadable object must not appear missing: {found:?}");
             } else {
                 assert_eq!(bucket.probe("n").await.unwrap(), ConditionalPut::Unsupported);
                 assert_eq!(bucket.claim("c").await.unwrap(), "c");
@@ -406,7 +415,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_directory_that_cannot_be_written_is_named_at_start() {
-        // A file where the probe wants a directory: fails for root too, unlike a missing permission.
+        // Put a file where the probe needs a directory. Unlike a missing permission, this also fails for root.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("_metrolith"), b"in the way").unwrap();
         let bucket = Bucket::open_dir(dir.path()).unwrap();

@@ -1,15 +1,26 @@
-//! A bounded cache of data files, in memory and on local disk, as a store over the bucket.
+//! A bounded cache of data files, in memory and on local disk, implemented as an object store that wraps the bucket.
 //!
-//! Files are cut into aligned pieces of 64 KiB, the unit of caching. Exact ranges were the alternative: they waste nothing
-//! on the first read, but two queries that overlap share nothing, the number of entries is unbounded by the file's size,
-//! and a page index read next to a footer is fetched twice. A piece costs about a millisecond of transfer, a tenth of a
-//! request's latency; neighbouring pieces that miss are fetched by one request, across small gaps too.
+//! The cache stores aligned parts. Caching exact ranges would waste nothing on the first read, but overlapping queries
+//! would share nothing, the file size would not limit the number of entries, and a page index next to a footer would be
+//! fetched twice. Transferring a part takes about a millisecond, a tenth of a request's latency.
 //!
-//! *Invariants:* data files never change, so nothing is ever invalidated; the namespace keeps a bucket that was made anew
-//! apart from the old one. A piece is fetched once however many readers miss it together. What is cached is bounded in
-//! bytes; a failing disk makes misses, not errors. Only ranges are cached: whole reads, listings and writes pass through.
+//! *Invariants:*
+//! - Data files are immutable, so entries are never invalidated. The namespace separates a recreated bucket from the
+//!   old one.
+//! - Concurrent misses of the same part cause only one fetch.
+//! - The cache size is limited in bytes. Disk failures cause misses, not errors.
+//! - Only range reads are cached. Reads of entire objects, listings and writes pass through.
 //!
-//! *Not here:* which ranges are read (`block`), the bucket's retries (`bucket`).
+//! *Terms:*
+//! - *part*: an aligned 64 KiB range of a file, the unit of caching.
+//! - *fetch*: one range request for consecutive parts, shared by all readers that need them.
+//!
+//! *Flow:*
+//! 1. Look up the parts that cover the requested ranges.
+//! 2. Join in-flight fetches of missing parts. Fetch the rest, coalescing neighbours even across small gaps.
+//! 3. Cache the fetched parts and assemble the ranges.
+//!
+//! *Not here:* choosing the ranges to read (`block`), retries (`bucket`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -36,27 +47,25 @@ use super::metrics::Metrics;
 
 /// The unit of caching.
 pub const PIECE_BYTES: u64 = crate::block::PART_BYTES;
-/// Most pieces one request fetches (4 MiB).
+/// Maximum parts per request (4 MiB).
 const PIECES_PER_FETCH: u64 = 64;
-/// Pieces nobody asked for that are fetched rather than sending another request.
+/// Largest gap, in parts, that is fetched to avoid a separate request.
 const GAP_PIECES: u64 = 4;
-/// Each of two buffers through which pieces are written to the disk. Both stay in memory.
+/// Size of each of the two disk write buffers, in bytes. Both stay in memory.
 const DISK_BUFFER: usize = 4 << 20;
-/// What an entry costs in memory besides its bytes.
+/// Memory overhead per entry, in bytes.
 const ENTRY_OVERHEAD: usize = 160;
 
-/// Sizes and place of a cache.
 #[derive(Debug, Clone)]
 pub struct CacheConfig {
-    /// Bytes in memory.
     pub memory_bytes: usize,
-    /// Directory and bytes on disk; `None` for memory alone.
+    /// Directory and capacity in bytes of the disk cache; `None` caches in memory only.
     pub disk: Option<(PathBuf, usize)>,
-    /// Sets the files of one cluster and bucket apart from those of another: cluster id and bucket URL.
+    /// Cluster id and bucket URL. Separates the entries of different clusters and buckets.
     pub namespace: String,
 }
 
-/// A piece of a file: the file's key (hashed with the namespace, 128 bits) and the number of the piece.
+/// Identifies a part by the 128-bit hash of namespace and object key, and by its index in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct PieceKey {
     file: u128,
@@ -81,7 +90,7 @@ impl Code for PieceKey {
     }
 }
 
-/// What a request brought: pieces in order, the last one short at the end of the file.
+/// The parts returned by one request, in order. The last part of a file may be short.
 type Pieces = Arc<Vec<Bytes>>;
 type Fetching = BoxFuture<'static, Result<Pieces, Arc<object_store::Error>>>;
 
@@ -90,17 +99,17 @@ struct Inner {
     cache: HybridCache<PieceKey, Bytes>,
     namespace: String,
     metrics: Metrics,
-    /// Requests on their way, by piece, with the first piece of the request.
+    /// Maps each part being fetched to its request and the index of that request's first part.
     inflight: Mutex<HashMap<PieceKey, (WeakShared<Fetching>, u64)>>,
 }
 
-/// A store whose range reads go through the cache; a cheap handle.
+/// An object store that caches range reads; cheap to clone.
 #[derive(Clone)]
 pub struct CachedStore {
     inner: Arc<Inner>,
 }
 
-/// Forgets a request when it is done, or dropped by everyone who waited for it.
+/// Removes a request from `inflight` when it completes or all its readers drop it.
 struct Landing {
     inner: Arc<Inner>,
     keys: Vec<PieceKey>,
@@ -116,7 +125,7 @@ impl Drop for Landing {
 }
 
 impl CachedStore {
-    /// A cache over `store`; what an earlier process left on disk is found again.
+    /// Opens a cache over `store`, recovering the entries that an earlier process left on disk.
     pub async fn open(store: Arc<dyn ObjectStore>, config: CacheConfig, metrics: Metrics) -> Result<Self, Error> {
         let path = config.disk.as_ref().map(|(dir, _)| dir.display().to_string()).unwrap_or_default();
         let failed = |e: foyer::Error| Error::Cache { path: path.clone(), reason: e.to_string() };
@@ -140,7 +149,7 @@ impl CachedStore {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Writes what is only in memory to the disk, so that the next process finds it.
+    /// Writes in-memory entries to disk, so that they survive a restart.
     pub async fn close(&self) -> Result<(), Error> {
         let failed = |e: foyer::Error| Error::Cache { path: String::new(), reason: e.to_string() };
         self.inner.cache.close().await.map_err(failed)
@@ -162,11 +171,11 @@ impl CachedStore {
         Ok(ranges.iter().map(|range| assemble(range, &pieces)).collect())
     }
 
-    /// The wanted pieces of a file, from the cache or fetched.
+    /// Returns the requested parts of a file, fetching any that are not cached.
     async fn pieces(&self, location: &Path, file: u128, wanted: &BTreeSet<u64>) -> Result<HashMap<u64, Bytes>> {
         let look = |&piece: &u64| async move {
             let found = self.inner.cache.get(&PieceKey { file, piece }).await.unwrap_or_else(|e| {
-                tracing::debug!(error = %e, "the cache's disk failed, piece fetched instead");
+                tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
                 None
             });
             (piece, found.map(|entry| entry.value().clone()))
@@ -179,7 +188,7 @@ impl CachedStore {
                 None => missing.push(piece),
             }
         }
-        // A short piece is a file's last: what lies beyond it does not exist.
+        // A short part marks the end of the file, so later parts do not exist.
         if let Some(last) = pieces.iter().filter(|(_, b)| (b.len() as u64) < PIECE_BYTES).map(|(&n, _)| n).min() {
             missing.retain(|&piece| piece < last);
         }
@@ -198,7 +207,7 @@ impl CachedStore {
         Ok(pieces)
     }
 
-    /// For every missing piece the request that brings it: one that is on its way already, or a new one.
+    /// Joins or starts a fetch for each missing part. Returns `(part, first part of the fetch, fetch)` tuples.
     fn fetches(&self, location: &Path, file: u128, missing: &[u64]) -> Vec<(u64, u64, Shared<Fetching>)> {
         let key = |piece| PieceKey { file, piece };
         let mut fetches = Vec::with_capacity(missing.len());
@@ -229,7 +238,7 @@ impl CachedStore {
         fetches
     }
 
-    /// One request for neighbouring pieces; they are in the cache before it is forgotten.
+    /// Fetches consecutive parts in one request. They are cached before the request is removed from `inflight`.
     fn fetch(&self, location: Path, file: u128, pieces: Range<u64>, keys: Vec<PieceKey>) -> Fetching {
         let (inner, stats) = (self.inner.clone(), counted::current());
         let landing = Landing { inner: inner.clone(), keys };
@@ -245,7 +254,7 @@ impl CachedStore {
             if let Some(stats) = &stats {
                 stats.fetched(bytes.len() as u64);
             }
-            // Copies: a slice would keep the whole response alive for as long as one piece is cached.
+            // Copy the parts: a slice would keep the entire response alive as long as any part is cached.
             let cut: Vec<Bytes> = bytes.chunks(PIECE_BYTES as usize).map(Bytes::copy_from_slice).collect();
             for (piece, bytes) in pieces.zip(&cut) {
                 inner.cache.insert(PieceKey { file, piece }, bytes.clone());
@@ -256,7 +265,7 @@ impl CachedStore {
     }
 }
 
-/// Cuts `range` out of its pieces; short if the file ends inside.
+/// Assembles `range` from its parts, truncating it at the end of the file.
 fn assemble(range: &Range<u64>, pieces: &HashMap<u64, Bytes>) -> Bytes {
     let part = |piece: u64| {
         let bytes = pieces.get(&piece).cloned().unwrap_or_default();
@@ -277,7 +286,7 @@ fn assemble(range: &Range<u64>, pieces: &HashMap<u64, Bytes>) -> Bytes {
     out.freeze()
 }
 
-/// An error that several readers share, as one of them reports it.
+/// Wraps the error of a shared fetch for one reader, preserving `NotFound`.
 fn shared_error(location: &Path, e: Arc<object_store::Error>) -> object_store::Error {
     match &*e {
         object_store::Error::NotFound { .. } => {
@@ -313,7 +322,8 @@ impl ObjectStore for CachedStore {
         self.inner.store.put_multipart_opts(location, options).await
     }
 
-    /// A plain bounded range comes from the cache; its `meta` knows no modification time and only the range's end as size.
+    /// Serves unconditional, bounded range reads from the cache. Their `meta` has no modification time, and its size is
+    /// the end of the range.
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         let plain = GetOptions { range: None, ..options.clone() };
         let is_plain = !plain.head

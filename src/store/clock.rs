@@ -1,7 +1,7 @@
-//! The bucket's clock: what it says when an object was written.
+//! Reads the bucket's clock from the modification time of a newly written object.
 //!
-//! *Invariants:* files are removed by the lower of two clocks, that of the cluster and that of the bucket. A wrong one keeps files too
-//! long, and takes none too early.
+//! *Invariants:* deletion uses the earlier of the cluster's and the bucket's time. One wrong clock can therefore delay
+//! a deletion, but cannot cause an early one.
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -12,11 +12,11 @@ use super::error::Error;
 use super::layout;
 use crate::env::Clock;
 
-/// From how far apart on the two clocks are worth a warning, milliseconds.
+/// Minimum skew between the two clocks that logs a warning.
 const APART_MS: u64 = 3_600_000;
 
 impl Bucket {
-    /// What the clock of the bucket shows, milliseconds.
+    /// Returns the bucket's current time, in Unix milliseconds.
     async fn now_ms(&self) -> Result<i64, Error> {
         let key = Path::from(layout::CLOCK);
         self.put(&key, Bytes::from_static(b"It says what the clock of this bucket shows.\n")).await?;
@@ -29,7 +29,7 @@ impl Bucket {
         Err(Error::corrupt(&key, "not listed, though it was just written"))
     }
 
-    /// The lower of the cluster's time and that of the bucket, milliseconds.
+    /// Returns the earlier of the cluster's and the bucket's time, in Unix milliseconds.
     pub async fn agreed_ms(&self, clock: &dyn Clock) -> Result<i64, Error> {
         let (theirs, ours) = (self.now_ms().await?, clock.now_ms());
         if theirs.abs_diff(ours) >= APART_MS {
@@ -37,7 +37,7 @@ impl Bucket {
             tracing::warn!(
                 bucket = self.url(),
                 ahead_s,
-                "the clock of this cluster is ahead of the bucket's, or behind it"
+                "cluster clock differs from bucket clock; check time synchronisation"
             );
         }
         Ok(ours.min(theirs))

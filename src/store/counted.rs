@@ -1,41 +1,40 @@
-//! What a query cost at the bucket: figures that follow the query's task.
+//! Per-query statistics of bucket reads, stored in a task-local.
 //!
-//! *Invariants:* every byte that came over the wire for the query is counted once, also if the query throws it away. Open
-//! readers are shared by queries, so the figures belong to the task that reads, not to the store it reads through.
+//! *Invariants:* every byte transferred for a query is counted once, even if the query discards it. Queries share open
+//! readers, so the statistics belong to the reading task and not to the store.
 //!
-//! *Not here:* totals of the node (`metrics`), who fetches (`cache`).
+//! *Not here:* node-wide totals (`metrics`), fetching (`cache`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Figures of one query; shared by everything that fetches for it.
+/// Statistics of one query, shared by all tasks that fetch data for it.
 #[derive(Debug, Default)]
 pub struct FetchStats {
     /// Requests sent to the bucket.
     pub requests: AtomicU64,
-    /// Bytes asked of the bucket.
+    /// Bytes fetched from the bucket.
     pub bytes: AtomicU64,
-    /// Pieces found in the cache.
+    /// File parts found in the cache.
     pub cache_hits: AtomicU64,
-    /// Pieces that had to be fetched.
+    /// File parts that had to be fetched.
     pub cache_misses: AtomicU64,
 }
 
-/// [`FetchStats`] at one moment.
+/// A point-in-time copy of [`FetchStats`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FetchTotals {
     /// Requests sent to the bucket.
     pub requests: u64,
-    /// Bytes asked of the bucket.
+    /// Bytes fetched from the bucket.
     pub bytes: u64,
-    /// Pieces found in the cache.
+    /// File parts found in the cache.
     pub cache_hits: u64,
-    /// Pieces that had to be fetched.
+    /// File parts that had to be fetched.
     pub cache_misses: u64,
 }
 
 impl FetchStats {
-    /// The figures now.
     pub fn totals(&self) -> FetchTotals {
         let read = |n: &AtomicU64| n.load(Ordering::Relaxed);
         FetchTotals {
@@ -56,12 +55,12 @@ tokio::task_local! {
     static COUNTING: Arc<FetchStats>;
 }
 
-/// Runs a future whose reads are counted into `stats`.
+/// Runs `future` and records its reads in `stats`.
 pub async fn counting<F: Future>(stats: Arc<FetchStats>, future: F) -> F::Output {
     COUNTING.scope(stats, future).await
 }
 
-/// The figures of the query that runs here, if one does.
+/// Returns the statistics of the current task's query, if any.
 pub(crate) fn current() -> Option<Arc<FetchStats>> {
     COUNTING.try_with(Arc::clone).ok()
 }

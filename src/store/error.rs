@@ -1,14 +1,13 @@
-//! What can go wrong with the bucket and the tables in it.
+//! Errors of the bucket and its tables.
 //!
-//! *Invariants:* every message names the key or table it is about.
+//! *Invariants:* every message names the affected key or table.
 //!
-//! *Not here:* retries (`bucket` for one request, `meta::copier` for hours).
+//! *Not here:* retries (`bucket` for a single request, `meta::copier` over hours).
 
 use super::catalog::ForeignCommit;
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::TenantId;
 
-/// An error of this module.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A bucket URL that cannot be opened.
@@ -16,56 +15,47 @@ pub enum Error {
     Url {
         /// The URL as configured.
         url: String,
-        /// What is wrong with it.
         reason: String,
     },
     /// The start-up probe failed.
     #[error("bucket {url} cannot be {step}: {source}")]
     Probe {
-        /// The bucket.
         url: String,
-        /// What was tried, as a participle.
+        /// The failed step, as a past participle such as "written".
         step: &'static str,
-        /// What went wrong.
         #[source]
         source: Box<Error>,
     },
-    /// The bucket refused or did not answer, after the retries of one request.
+    /// A request was rejected or received no response, even after retries.
     #[error("{operation} {key}: {}", root_cause(.source))]
     Bucket {
-        /// What was tried: `put`, `get`, `list`, `delete`.
+        /// The failed operation, such as `put`, `get`, `list` or `delete`.
         operation: &'static str,
         /// The key or prefix.
         key: String,
-        /// What the object store client said.
         #[source]
         source: object_store::Error,
     },
-    /// Stored bytes are not what was decided or not what the format says.
+    /// Stored bytes differ from those committed in meta, or violate the format.
     #[error("{key} is damaged: {reason}")]
     Corrupt {
-        /// The key.
         key: String,
-        /// What was found instead.
         reason: String,
     },
-    /// A table has no version that was asked for.
+    /// The requested table version does not exist.
     #[error("table of tenant {tenant} has no version {version}")]
     NoVersion {
-        /// Whose table.
         tenant: TenantId,
-        /// The version asked for.
         version: u64,
     },
-    /// Another tool changed a table: what it removed is still history.
+    /// Another tool changed a table. The files that it removed still hold the tenant's data.
     #[error(
-        "another tool changed the table of tenant {tenant}: {commit}. See what it did, and take it back, with \
+        "another tool changed the table of tenant {tenant}: {commit}. Inspect and revert the change with \
          `metrolith table repair --bucket {bucket} --tenant {tenant}`"
     )]
     Foreign {
-        /// Whose table.
         tenant: TenantId,
-        /// The bucket it is in.
+        /// URL of the table's bucket.
         bucket: String,
         /// The first commit of that tool.
         commit: ForeignCommit,
@@ -73,25 +63,21 @@ pub enum Error {
     /// The local cache directory cannot be used.
     #[error("open cache in {path}: {reason}")]
     Cache {
-        /// The directory.
         path: String,
-        /// What went wrong.
         reason: String,
     },
 }
 
 impl Error {
-    /// A failed request for `key`.
     pub(crate) fn bucket(operation: &'static str, key: impl ToString, source: object_store::Error) -> Self {
         Self::Bucket { operation, key: key.to_string(), source }
     }
 
-    /// Damaged bytes under `key`.
     pub(crate) fn corrupt(key: impl ToString, reason: impl ToString) -> Self {
         Self::Corrupt { key: key.to_string(), reason: reason.to_string() }
     }
 
-    /// Whether the object asked for does not exist.
+    /// Whether the requested object or table version does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Bucket { source: object_store::Error::NotFound { .. }, .. } | Self::NoVersion { .. })
     }

@@ -1,9 +1,8 @@
-//! A store that fails on command: errors before the operation, answers lost after it, and time on the way. For tests and
-//! simulations.
+//! A fault-injecting object store for tests and simulations: failed requests, lost responses and latency.
 //!
-//! *Invariants:* what the plan decides is all that happens; nothing is random here.
+//! *Invariants:* the caller's plan determines every fault; this module uses no randomness.
 //!
-//! *Not here:* faults of a real server's wire (the end-to-end tests).
+//! *Not here:* network faults of a real server (the end-to-end tests).
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,52 +19,51 @@ use parking_lot::Mutex;
 
 use super::bucket::Bucket;
 
-/// What is about to happen.
+/// The operation that is about to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Op {
     /// An overwriting put, or the start of a multipart one.
     Put,
-    /// A put with the condition that nothing is there.
+    /// A put that requires the key to be absent.
     Create,
     /// A read of any kind.
     Get,
     /// The start of a listing.
     List,
-    /// A removal.
     Delete,
 }
 
-/// What shall happen instead.
+/// The fault to inject into an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The operation runs.
+    /// The operation runs normally.
     None,
-    /// The operation does not run, its caller gets an error.
+    /// The operation fails without taking effect.
     Before,
-    /// The operation runs, its caller gets an error.
+    /// A put takes effect but returns an error.
     LostAnswer,
-    /// A create is reported as a conflict though nothing landed.
+    /// A create reports a conflict although nothing was written.
     FalseConflict,
-    /// A create overwrites, as stores do that ignore the condition.
+    /// A create overwrites the object, as on stores that ignore the condition.
     IgnoreCondition,
-    /// A read is answered that it is not allowed.
+    /// A read fails with 403 Forbidden.
     Denied,
-    /// A create is answered that the store does not know the condition.
+    /// A create fails with 501 Not Implemented, as on stores without conditional puts.
     Unknown,
-    /// A put is answered, and runs so much later.
+    /// A put is acknowledged immediately but takes effect only after this delay.
     AnsweredBefore(Duration),
 }
 
 type Plan = Box<dyn FnMut(Op, &Path) -> Fault + Send>;
 type Way = Box<dyn Fn() -> Duration + Send + Sync>;
-/// When an object was written, Unix milliseconds; `None` leaves what the store below says.
+/// Returns an object's modification time in Unix milliseconds, or `None` to keep the inner store's.
 type Written = Arc<dyn Fn(&Path) -> Option<i64> + Send + Sync>;
 
-/// The store.
+/// Wraps an object store and injects the faults that a plan selects.
 pub struct Faulty {
     inner: Arc<dyn ObjectStore>,
     plan: Arc<Mutex<Plan>>,
-    /// How long a request is on its way, and an answer.
+    /// One-way latency of a request or response.
     way: Way,
     written: Written,
 }
@@ -76,7 +74,7 @@ impl Faulty {
         Self::far_away(inner, plan, || Duration::ZERO)
     }
 
-    /// As [`Faulty::over`], with requests and answers that are on their way for as long as `way` says.
+    /// Like [`FaultyStore::over`], but delays requests and responses by `latency`.
     pub fn far_away(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
@@ -85,7 +83,7 @@ impl Faulty {
         Self::in_time(inner, plan, way, |_| None)
     }
 
-    /// As [`Faulty::far_away`], where objects were written when `written` says.
+    /// Like [`FaultyStore::with_latency`], but listings report the modification times that `modified_at` returns.
     pub fn in_time(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
@@ -136,7 +134,7 @@ impl ObjectStore for Faulty {
             Fault::Unknown => Err(broken("Server returned non-2xx status code: 501 Not Implemented: ")),
             Fault::LostAnswer => {
                 self.inner.put_opts(key, payload, options).await?;
-                Err(broken("answer lost"))
+                Err(broken("response lost"))
             }
             Fault::FalseConflict => {
                 Err(Error::AlreadyExists { path: key.to_string(), source: "false conflict".into() })
@@ -149,7 +147,7 @@ impl ObjectStore for Faulty {
                 let (inner, key) = (Arc::clone(&self.inner), key.clone());
                 tokio::spawn(async move {
                     tokio::time::sleep(after).await;
-                    // Whoever asked was answered.
+                    // The put was already acknowledged, so its result has no receiver.
                     drop(inner.put_opts(&key, payload, options).await);
                 });
                 Ok(PutResult { e_tag: None, version: None, extensions: Default::default() })

@@ -1,12 +1,23 @@
-//! Removes data files that no table version names: left behind by flushes that died between upload and commit, by repeats
-//! that cut a block differently, and by compactions. And checkpoints that a newer one replaces.
+//! Garbage collection of orphaned data files and superseded checkpoints.
 //!
-//! *Invariants:* a file is removed only if all of this holds: it is named as one of ours; its last modification (by the
-//! bucket's clock) and, if it was removed from the table, that removal are older than the grace; the commit it belongs to
-//! is decided, so that nobody will upload it again or commit it; and a snapshot of the table at least as new as that
-//! decision does not name it. Listing comes first and the snapshot after, so a file committed meanwhile is seen.
+//! *Invariants:* a data file is deleted only if all of these hold:
+//! - Its name follows Metrolith's layout.
+//! - Its last modification (by the bucket's clock) and its removal from the table, if any, are older than the grace
+//!   period.
+//! - Its commit is decided, so it will not be uploaded again or committed later.
+//! - A table snapshot at least as new as that decision does not list it.
 //!
-//! *Not here:* which flushes are decided (`meta` passes its view), when to run.
+//! *Terms:*
+//! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
+//!   commit, from retries that split a block differently, and from compactions.
+//! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id.
+//!
+//! *Flow:*
+//! 1. [`candidates`] lists the old files.
+//! 2. The caller then reads meta and takes a table snapshot, which includes any file committed during the listing.
+//! 3. [`sweep`] deletes the orphans.
+//!
+//! *Not here:* tracking decided flushes (`meta` passes its view), scheduling.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,24 +33,24 @@ use super::layout::{self, DataFile, LogFile, Origin, TableDir};
 use super::metrics::Metrics;
 use crate::model::Epoch;
 
-/// How long a file without an entry is safe. Twice the longest time a commit may come after its upload.
+/// Minimum age of an orphan before deletion: twice the maximum delay between an upload and its commit.
 pub const GRACE: Duration = Duration::from_secs(24 * 3600);
 
-/// Removals of one table that may fail before the rest waits for the next pass.
+/// Failed deletions tolerated per table. After one more, the remaining files wait for the next sweep.
 const FAILURES: u32 = 10;
 
-/// What was found below one table.
+/// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Swept {
     /// Files that were removed.
     pub removed: u64,
-    /// Files without an entry that are still safe.
+    /// Orphans that cannot be deleted yet.
     pub waiting: u64,
-    /// Files that are not ours; never touched.
+    /// Files that Metrolith did not write; never deleted.
     pub foreign: u64,
 }
 
-/// Candidates of one table, found before its snapshot is taken.
+/// A table's candidates for deletion, listed before its snapshot is taken.
 pub struct Candidates {
     dir: TableDir,
     objects: Vec<(ObjectMeta, DataFile, Origin)>,
@@ -49,7 +60,7 @@ pub struct Candidates {
     grace: Duration,
 }
 
-/// Step one: every data file and checkpoint of a table older than `grace` at `now_ms`.
+/// Step one: lists a table's data files and checkpoints that are older than `grace` at `now_ms`.
 pub async fn candidates(bucket: &Bucket, dir: &TableDir, now_ms: i64, grace: Duration) -> Result<Candidates, Error> {
     let (objects, checkpoints) = (Vec::new(), Vec::new());
     let mut found = Candidates { dir: dir.clone(), objects, checkpoints, foreign: 0, now_ms, grace };
@@ -77,16 +88,16 @@ pub async fn candidates(bucket: &Bucket, dir: &TableDir, now_ms: i64, grace: Dur
     Ok(found)
 }
 
-/// What can be said about flushes and compactions that no snapshot shows.
+/// Meta's progress of flushes and compactions, which determines whether an unlisted file can still be committed.
 pub struct DecidedFlushes<'a> {
-    /// Last sequence decided per application.
+    /// Last committed sequence number per transaction id.
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
     pub first_epoch: Epoch,
 }
 
-/// Step two: removes the candidates that `snapshot` does not name. `decided` is of a view of meta taken after step one, and
-/// `snapshot` is at least as new as that view.
+/// Step two: deletes the candidates that `snapshot` does not list. `decided` must come from a view of meta taken after
+/// step one, and `snapshot` must be at least as new as that view.
 pub async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,
@@ -103,7 +114,7 @@ pub async fn sweep(
         if snapshot.has_file(&relative) {
             continue;
         }
-        // What is not decided yet may be repeated under the same names: its files may become live any moment.
+        // An undecided commit may be retried with the same file names, so its files may become live at any moment.
         let is_decided = decided.applications.get(&origin.app).is_some_and(|last| origin.sequence <= *last);
         let is_over = origin.epoch.is_some_and(|epoch| epoch < decided.first_epoch);
         let is_safe = snapshot.removed_at(&relative).is_some_and(|removed| !older(removed, now_ms, grace));
@@ -114,10 +125,10 @@ pub async fn sweep(
         removal.remove(&object.location).await?;
     }
     if !candidates.checkpoints.is_empty() {
-        // Readers begin at the one that is named; the entries of the log stay, all of them.
+        // Readers start at the checkpoint named in `_last_checkpoint`. Log entries are never deleted.
         let named = checkpoint::last_version(bucket, &candidates.dir).await?;
         let replaced = || candidates.checkpoints.iter().filter(|(_, version)| Some(*version) < named);
-        // It may have been replaced just now, and somebody be about to read it.
+        // Keep the newest superseded checkpoint: it may have just been replaced, with a reader about to open it.
         let newest = replaced().map(|(_, version)| *version).max();
         for (key, _) in replaced().filter(|(_, version)| Some(*version) < newest) {
             removal.remove(key).await?;
@@ -127,7 +138,7 @@ pub async fn sweep(
     Ok(swept)
 }
 
-/// Removes objects; one that cannot be removed does not keep the others.
+/// Deletes objects, tolerating some failures so that one object cannot block the rest.
 struct Removal<'a> {
     bucket: &'a Bucket,
     metrics: &'a Metrics,
@@ -141,11 +152,11 @@ impl Removal<'_> {
             Ok(()) => {
                 self.metrics.orphans_removed.inc();
                 self.removed += 1;
-                tracing::info!(%key, "removed a file that no table needs");
+                tracing::info!(%key, "deleted unreferenced file");
             }
             Err(e) if self.failures < FAILURES => {
                 self.failures += 1;
-                tracing::warn!(%key, error = %e, "a file that no table needs cannot be removed");
+                tracing::warn!(%key, error = %e, "cannot delete unreferenced file");
             }
             Err(e) => return Err(e),
         }

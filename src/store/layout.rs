@@ -1,9 +1,11 @@
-//! Every key of the bucket.
+//! The layout of keys in the bucket.
 //!
-//! *Invariants:* all keys of a tenant's table begin with its directory, and no key of another tenant does. A table stays in
-//! the directory where it was made. A data file's key tells its resolution, kind, date and block.
+//! *Invariants:*
+//! - All keys of a tenant's table begin with its directory, and no key of another tenant does.
+//! - A table stays in the directory where it was created.
+//! - A data file's key encodes its resolution, kind, date and block.
 //!
-//! *Not here:* what is in the objects (`catalog`, `block`).
+//! *Not here:* object contents (`catalog`, `block`).
 
 use std::fmt;
 
@@ -17,13 +19,13 @@ use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
 pub const TABLES: &str = "tables";
 /// Directory of a table's log.
 pub const LOG: &str = "_delta_log";
-/// Key that [`super::bucket::Bucket::probe`] writes.
+/// Directory that [`super::bucket::Bucket::probe`] writes to.
 pub const PROBE: &str = "_metrolith/probe";
-/// Folder of what is about the whole bucket.
+/// Directory of bucket-wide metadata.
 pub const OWN: &str = "_metrolith";
-/// An object that is written to learn the bucket's time.
+/// Key of the object that is written to read the bucket's clock.
 pub const CLOCK: &str = "_metrolith/clock";
-/// Key of the id of the cluster whose bucket it is.
+/// Key of the object that holds the owning cluster's id.
 pub const OWNER: &str = "_metrolith/cluster";
 
 /// Directory of all tables.
@@ -31,17 +33,17 @@ pub fn tables() -> Path {
     Path::from(TABLES)
 }
 
-/// How the name of a table's directory writes the one character of tenants' names that is not safe in a key.
+/// How a table's directory name encodes `*`, the only character of tenant names that is unsafe in a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Spelling {
-    /// `*` as `%2A`, as the first release does. Tools that take a path for a URL do not find such a directory.
+    /// `*` as `%2A`, as in the first release. Tools that treat paths as URLs cannot find such a directory.
     Percent,
-    /// `*` as `@`, which no tenant's name has.
+    /// `*` as `@`, which cannot occur in tenant names.
     At,
 }
 
 impl Spelling {
-    /// That of the table with this Delta id: a table stays where it was made, and ids of version 8 came with `@`.
+    /// Returns the encoding of the table with this Delta id. Tables never move, and version 8 UUIDs imply `@`.
     pub fn of_table(id: &str) -> Self {
         match uuid::Uuid::try_parse(id).map(|id| id.get_version_num()) {
             Ok(8) => Self::At,
@@ -49,7 +51,7 @@ impl Spelling {
         }
     }
 
-    /// A table's Delta id, made of these bytes.
+    /// Builds a Delta table id from `bytes`. Its UUID version records this encoding.
     pub fn table_id(self, bytes: [u8; 16]) -> String {
         let id = match self {
             Self::Percent => uuid::Builder::from_random_bytes(bytes),
@@ -59,7 +61,7 @@ impl Spelling {
     }
 }
 
-/// Where a tenant's table is.
+/// The directory of a tenant's table.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TableDir {
     tenant: TenantId,
@@ -67,13 +69,13 @@ pub struct TableDir {
 }
 
 impl TableDir {
-    /// The directory of `tenant`'s table; most names are spelled in one way only.
+    /// The encoding matters only if the tenant name contains `*`; otherwise it is normalised to `At`.
     pub fn new(tenant: &TenantId, spelling: Spelling) -> Self {
         let spelling = if has_spellings(tenant) { spelling } else { Spelling::At };
         Self { tenant: tenant.clone(), spelling }
     }
 
-    /// What a directory right below [`tables`] is; `None` if it is no tenant's table.
+    /// Parses an immediate subdirectory of [`tables`]. Returns `None` if it is not a tenant's table.
     pub fn parse(directory: &Path) -> Option<Self> {
         let name = directory.filename()?;
         let (name, spelling) = match name.contains('@') {
@@ -84,12 +86,10 @@ impl TableDir {
         (table(&dir) == *directory).then_some(dir)
     }
 
-    /// Whose table it is.
     pub fn tenant(&self) -> &TenantId {
         &self.tenant
     }
 
-    /// How its name is written.
     pub fn spelling(&self) -> Spelling {
         self.spelling
     }
@@ -101,7 +101,7 @@ impl fmt::Display for TableDir {
     }
 }
 
-/// Whether the directory of `tenant`'s table can be written in more than one way.
+/// Whether the directory name of `tenant`'s table depends on the [`DirEncoding`].
 pub fn has_spellings(tenant: &TenantId) -> bool {
     tenant.as_str().contains('*')
 }
@@ -110,7 +110,7 @@ pub fn has_spellings(tenant: &TenantId) -> bool {
 pub fn table(dir: &TableDir) -> Path {
     let name = dir.tenant.as_str();
     let name = if dir.spelling == Spelling::At { name.replace('*', "@") } else { name.to_owned() };
-    // A part, not a path: a separator in the name would be encoded rather than lead into another tenant's table.
+    // `PathPart` escapes separators, so a name cannot lead into another tenant's table.
     Path::from_iter([PathPart::from(TABLES), PathPart::from(name)])
 }
 
@@ -119,17 +119,17 @@ pub fn log(dir: &TableDir) -> Path {
     table(dir).join(LOG)
 }
 
-/// The log entry that makes `version` of a table.
+/// Key of the log entry for `version`.
 pub fn log_entry(dir: &TableDir, version: u64) -> Path {
     log(dir).join(format!("{version:020}.json"))
 }
 
-/// The checkpoint of `version`.
+/// Key of the checkpoint for `version`.
 pub fn checkpoint(dir: &TableDir, version: u64) -> Path {
     log(dir).join(format!("{version:020}.checkpoint.parquet"))
 }
 
-/// The hint that says where the newest checkpoint is.
+/// Key of the hint that points to the newest checkpoint.
 pub fn last_checkpoint(dir: &TableDir) -> Path {
     log(dir).join("_last_checkpoint")
 }
@@ -143,7 +143,7 @@ pub enum LogFile {
     Checkpoint(u64),
 }
 
-/// What a name in a log directory means; `None` for names that are not ours.
+/// Parses a file name in a log directory. Returns `None` unless it is an entry or a single-file checkpoint.
 pub fn parse_log_name(name: &str) -> Option<LogFile> {
     let (digits, rest) = name.split_at_checked(20)?;
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -157,7 +157,7 @@ pub fn parse_log_name(name: &str) -> Option<LogFile> {
     }
 }
 
-/// Where a data file is, relative to its table: what a Delta `add` calls `path`.
+/// A data file's location relative to its table: the `path` of a Delta `add` action.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DataFile {
     /// `raw`, `5m` or `1h`.
@@ -166,12 +166,11 @@ pub struct DataFile {
     pub kind: String,
     /// UTC date of the block's window, `YYYY-MM-DD`.
     pub date: String,
-    /// The block it is a part of.
     pub block: BlockName,
 }
 
 impl DataFile {
-    /// The file of `kind` of a block whose window starts at `window_start` (milliseconds).
+    /// `window_start` is the start of the block's window in Unix milliseconds, and determines the date.
     pub fn new(resolution: &str, kind: &str, window_start: i64, block: BlockName) -> Self {
         Self { resolution: resolution.into(), kind: kind.into(), date: date_of(window_start), block }
     }
@@ -187,7 +186,7 @@ impl DataFile {
         table_file(dir, &self.relative())
     }
 
-    /// Reads a path relative to the table; `None` if it is not of this layout.
+    /// Parses a path relative to the table. Returns `None` if it does not follow this layout.
     pub fn parse(relative: &str) -> Option<Self> {
         let mut parts = relative.split('/');
         let mut value = |name: &str| parts.next()?.strip_prefix(name)?.strip_prefix('=').map(str::to_owned);
@@ -200,32 +199,31 @@ impl DataFile {
     }
 }
 
-/// The key of a file given relative to its table.
+/// Converts a path relative to the table into a bucket key.
 pub fn table_file(dir: &TableDir, relative: &str) -> Path {
     relative.split('/').fold(table(dir), |path, part| path.join(part))
 }
 
-/// What of `key` is relative to its table.
+/// Converts a bucket key into a path relative to the table. Returns `None` for keys outside the table.
 pub fn relative_to_table(dir: &TableDir, key: &Path) -> Option<String> {
     let parts: Vec<_> = key.prefix_match(&table(dir))?.collect();
     Some(parts.iter().map(AsRef::as_ref).collect::<Vec<&str>>().join("/"))
 }
 
-/// The flush that made a block, read from its name.
+/// The flush that wrote a block, parsed from the block's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct FlushId {
     /// Epoch of the shard map the shard belonged to.
     pub epoch: Epoch,
-    /// The shard.
     pub shard: ShardId,
-    /// Start of the window, milliseconds.
+    /// Start of the window, in Unix milliseconds.
     pub window_start: i64,
-    /// Number of the flush within the shard.
+    /// Sequence number of the flush within the shard.
     pub sequence: u64,
 }
 
 impl FlushId {
-    /// Reads the stored name of a [`BlockName::of_flush`]; `None` for other blocks.
+    /// Parses the stored name of a [`BlockName::of_flush`]; `None` for other blocks.
     pub fn parse(block: &BlockName) -> Option<Self> {
         let (epoch, rest) = without_hash(block)?.split_once('-')?;
         let (shard, rest) = rest.split_once('-')?;
@@ -244,7 +242,7 @@ impl FlushId {
     }
 }
 
-/// What comes before the hash in a name made by [`BlockName::stored`].
+/// Strips the hash suffix that [`BlockName::stored`] appends.
 fn without_hash(block: &BlockName) -> Option<&str> {
     let (name, hash) = block.0.rsplit_once('-')?;
     (hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok()).then_some(name)
@@ -255,24 +253,24 @@ pub fn compaction_of(tenant: &TenantId) -> String {
     format!("compact-{tenant}")
 }
 
-/// Which commit makes a block part of the table, read from its name.
+/// The commit that adds a block to the table, parsed from the block's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// Transaction id.
+    /// The Delta transaction id (`txn.appId`).
     pub app: String,
-    /// Number of the commit.
+    /// Sequence number of the commit under that id.
     pub sequence: u64,
     /// Epoch of the shard, for a flush.
     pub epoch: Option<Epoch>,
 }
 
 impl Origin {
-    /// Reads the stored name of a [`BlockName::of_flush`], [`BlockName::of_compaction`] or [`BlockName::of_history`]; `None` for
-    /// other blocks.
+    /// Parses the stored name of a [`BlockName::of_flush`], [`BlockName::of_compaction`] or [`BlockName::of_history`];
+    /// `None` for other blocks.
     pub fn parse(tenant: &TenantId, block: &BlockName) -> Option<Self> {
         let name = without_hash(block)?;
         if let Some(compaction) = name.strip_prefix("compact-") {
-            // From behind: days before 1970 have a sign.
+            // Parse from the end, because times before 1970 have a minus sign.
             let mut parts = compaction.rsplit('-');
             let (part, sequence) = (parts.next()?, parts.next()?);
             part.parse::<u32>().ok()?;
@@ -298,13 +296,13 @@ pub fn app_of(epoch: Epoch, shard: ShardId) -> String {
     format!("shard-{epoch}-{shard}")
 }
 
-/// The epoch and shard of a transaction id made by [`app_of`].
+/// Parses the epoch and shard from a transaction id built by [`flush_app_id`].
 pub fn parse_app(app: &str) -> Option<(Epoch, ShardId)> {
     let (epoch, shard) = app.strip_prefix("shard-")?.split_once('-')?;
     Some((Epoch(epoch.parse().ok()?), ShardId(shard.parse().ok()?)))
 }
 
-/// UTC date of a time, `YYYY-MM-DD`; times beyond year 9999 count as its last day.
+/// Formats a timestamp as a UTC date, `YYYY-MM-DD`. Later dates than 9999-12-31 are clamped to it.
 pub fn date_of(ms: i64) -> String {
     let date = match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) => time.to_zoned(TimeZone::UTC).date(),

@@ -1,4 +1,4 @@
-//! What the bucket and its cache did, as counters.
+//! Metrics of the bucket and its cache.
 //!
 //! *Invariants:* handles are cheap clones of atomics: no lock, no label lookup on a hot path.
 //!
@@ -7,43 +7,39 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::{Registry, Unit};
 
-/// Counters of this module.
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     /// Range requests to the bucket made by the cache or by uncached readers.
     pub fetch_requests: Counter,
-    /// Bytes those requests brought.
+    /// Bytes returned by range requests.
     pub fetch_bytes: Counter,
     /// Requests that failed after their retries.
     pub fetch_errors: Counter,
-    /// Pieces of files found in memory or on disk.
+    /// File parts found in memory or on disk.
     pub cache_hits: Counter,
-    /// Pieces of files that had to be fetched.
+    /// File parts that had to be fetched.
     pub cache_misses: Counter,
-    /// Pieces of files awaited from a fetch another reader had begun.
+    /// File parts served by another reader's in-flight fetch.
     pub cache_shared: Counter,
     /// Table versions written to the bucket.
     pub versions_written: Counter,
-    /// Table versions found already there, with the same bytes.
+    /// Table versions that already existed with identical content.
     pub versions_repeated: Counter,
-    /// Checkpoints written.
     pub checkpoints_written: Counter,
     /// Log entries read to bring a table up to date.
     pub versions_read: Counter,
-    /// Orphaned files removed.
     pub orphans_removed: Counter,
 }
 
 impl Metrics {
-    /// Registers every counter.
     pub fn register(registry: &mut Registry) -> Self {
         let m = Self::default();
         let mut add = |name: &str, help: &str, counter: &Counter| registry.register(name, help, counter.clone());
         add("bucket_fetch_requests", "Range requests to the bucket", &m.fetch_requests);
         add("bucket_fetch_errors", "Range requests to the bucket that failed after retries", &m.fetch_errors);
-        add("cache_hits", "Pieces of data files found in the cache", &m.cache_hits);
-        add("cache_misses", "Pieces of data files fetched from the bucket", &m.cache_misses);
-        add("cache_shared_fetches", "Pieces of data files awaited from another reader's fetch", &m.cache_shared);
+        add("cache_hits", "Parts of data files found in the cache", &m.cache_hits);
+        add("cache_misses", "Parts of data files fetched from the bucket", &m.cache_misses);
+        add("cache_shared_fetches", "Parts of data files served by another reader's fetch", &m.cache_shared);
         add("catalog_versions_written", "Table versions written to the bucket", &m.versions_written);
         add(
             "catalog_versions_repeated",

@@ -1,9 +1,22 @@
-//! What the cluster shares: the bucket, its keys, the tables' catalogs, a cache of ranges, and the removal of orphans.
+//! The cluster's shared storage: the bucket, its key layout, table catalogs, a range cache and garbage collection.
 //!
-//! *Invariants:* the bucket alone is enough to rebuild every table; `format.md` (in [`catalog`]'s documentation) says how.
-//! Which version of a table holds what is decided by meta's Raft; this module only writes and reads what was decided.
+//! *Invariants:*
+//! - Every table can be rebuilt from the bucket alone; see `format.md` (in [`catalog`]'s documentation).
+//! - Meta's Raft group commits the content of each table version. This module only writes and reads committed versions.
 //!
-//! *Not here:* who decides (`meta`), what is inside a data file (`block`).
+//! *Terms:*
+//! - *bucket*: the object store, or a directory used as one.
+//! - *table*: all blocks of one tenant.
+//! - *catalog*: a table's Delta Lake transaction log; a *version* is one of its commits.
+//! - *orphan*: a data file that the catalog does not list.
+//!
+//! *Flow:*
+//! 1. A flush or compaction uploads data files to the [`bucket`], under keys from [`layout`].
+//! 2. Meta commits the next version, which is then written to the [`catalog`].
+//! 3. Queries find files in the catalog and read ranges of them through the [`cache`].
+//! 4. [`gc`] deletes orphans after a grace period.
+//!
+//! *Not here:* ordering commits (`meta`), the contents of data files (`block`).
 
 pub mod bucket;
 pub mod cache;

@@ -1,9 +1,10 @@
-//! A directory as a bucket: it may be a mount that goes away while nodes run.
+//! A directory used as a bucket, guarded against being unmounted while nodes run.
 //!
-//! *Invariants:* once the directory has said whose bucket it is, nothing is written while it does not: below a mount point lies
-//! another directory, whose files are gone when the mount is back. A file that is not found then is away, not missing.
+//! *Invariants:* once the owner file has been seen, writes fail while it is absent. They would otherwise go to the
+//! directory beneath the mount point, and be hidden by the next mount. Meanwhile, missing files are reported as
+//! unavailable instead of not found.
 //!
-//! *Not here:* whose bucket it is (`owner`), other object stores (`bucket`).
+//! *Not here:* bucket ownership (`owner`), other object stores (`bucket`).
 
 use std::fmt;
 use std::path::{Path as FsPath, PathBuf};
@@ -21,22 +22,21 @@ use object_store::{
 
 use super::layout;
 
-/// The directory.
 #[derive(Debug)]
 pub struct Mounted {
     inner: LocalFileSystem,
     owner: PathBuf,
-    /// Whether the directory has said whose it is.
+    /// Whether the owner file has been seen.
     is_owned: Arc<AtomicBool>,
 }
 
 impl Mounted {
-    /// The store `inner` of the directory `dir`.
+    /// Wraps `inner`, which must be rooted at `dir`.
     pub fn new(inner: LocalFileSystem, dir: &FsPath) -> Self {
         Self { inner, owner: dir.join(layout::OWNER), is_owned: Arc::default() }
     }
 
-    /// An error while the directory is another one.
+    /// Fails if the owner file has disappeared, which indicates that the directory is unmounted.
     async fn check(&self) -> Result<()> {
         if tokio::fs::try_exists(&self.owner).await.unwrap_or(false) {
             self.is_owned.store(true, Ordering::Relaxed);
@@ -126,7 +126,7 @@ mod tests {
         let before = Bucket::open_dir(&root).unwrap();
         before.put(&key, bytes.clone()).await.unwrap();
         before.claim("c").await.unwrap();
-        // A node that starts again asks whose it is, and nothing else for a while.
+        // A restarted node reads the owner file, and may not access the bucket again for a while.
         let bucket = Bucket::open_dir(&root).unwrap();
         bucket.claim("c").await.unwrap();
         std::fs::rename(dir.path().join("mount"), &away).unwrap();

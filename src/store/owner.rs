@@ -1,9 +1,9 @@
-//! Whose bucket it is: the id of the one cluster that writes to it, as text in the object `_metrolith/cluster`.
+//! Bucket ownership: `_metrolith/cluster` holds, as text, the id of the only cluster that writes to the bucket.
 //!
-//! *Invariants:* the id is written if there is none, and never replaced. Another cluster can have the bucket only once
-//! somebody has removed the object by hand.
+//! *Invariants:* the id is written if absent, and never replaced. Another cluster can claim the bucket only after an
+//! operator deletes the object.
 //!
-//! *Not here:* what a node makes of another cluster's id (`node::bucket`).
+//! *Not here:* handling a bucket owned by another cluster (`node::bucket`).
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -13,7 +13,7 @@ use super::error::Error;
 use super::layout;
 
 impl Bucket {
-    /// The id of the cluster whose bucket this is, if it is anybody's.
+    /// Returns the id of the cluster that owns the bucket, if any.
     pub async fn owner(&self) -> Result<Option<String>, Error> {
         let key = Path::from(layout::OWNER);
         let Some(bytes) = self.get_if_exists(&key).await? else { return Ok(None) };
@@ -21,7 +21,7 @@ impl Bucket {
         Ok(Some(id.trim().to_owned()))
     }
 
-    /// Makes it the bucket of `cluster`, unless it is somebody's already; whose it is.
+    /// Claims the bucket for `cluster` unless it already has an owner. Returns the owner's id.
     pub async fn claim(&self, cluster: &str) -> Result<String, Error> {
         if let Some(owner) = self.owner().await? {
             return Ok(owner);
@@ -33,10 +33,10 @@ impl Bucket {
             }
             answer => answer.map_err(|e| Error::bucket("create", &key, e)),
         };
-        // Whatever was answered: two may have asked at once, and an answer may be lost.
+        // Read back regardless of the result: two claims may race, and a response may be lost.
         match self.owner().await? {
             Some(owner) => Ok(owner),
-            None => Err(answer.err().unwrap_or_else(|| Error::corrupt(&key, "gone as soon as it was written"))),
+            None => Err(answer.err().unwrap_or_else(|| Error::corrupt(&key, "missing right after being written"))),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! What uploads into a directory leave behind when their process is killed.
+//! Cleans up the staging files that a killed process leaves in a directory bucket.
 //!
-//! An object is written as `<name>#<number>` and renamed when it is whole; no listing of the store shows such a file, and a
-//! repeat takes the next number. A bucket behind a network has its own rule for unfinished uploads.
+//! An object is written as `<name>#<number>` and renamed when complete. Listings omit these staging files, and a retry
+//! uses the next number. Remote buckets have their own lifecycle rules for incomplete uploads.
 
 use std::fs::DirEntry;
 use std::io;
@@ -10,21 +10,20 @@ use std::time::UNIX_EPOCH;
 
 use super::layout;
 
-/// What was removed, and why not all of it.
 #[derive(Debug, Default)]
 pub struct Removed {
-    /// Pieces that are gone.
+    /// Number of staging files deleted.
     pub pieces: u64,
-    /// The last one that could not be removed or looked at, and why.
+    /// The last path that could not be inspected or deleted, with its error.
     pub failure: Option<(PathBuf, io::Error)>,
 }
 
-/// Removes those of a bucket's tables that were last written before `before_ms`.
+/// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
 pub fn remove(bucket: &Path, before_ms: i64) -> Removed {
     let (mut removed, mut left) = (Removed::default(), vec![bucket.join(layout::TABLES)]);
     while let Some(dir) = left.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
-        // Others remove things as well.
+        // Ignore `NotFound`: files may be deleted concurrently.
         let mut note = |path: PathBuf, e: io::Error| {
             if e.kind() != io::ErrorKind::NotFound {
                 removed.failure = Some((path, e));
@@ -88,10 +87,10 @@ mod tests {
         killed.put_part("half".into()).await.unwrap();
         std::mem::forget(killed);
         let piece = dir.path().join("tables/a/block.parquet#1");
-        assert!(piece.exists(), "the store stages elsewhere now");
+        assert!(piece.exists(), "object_store changed its staging path");
 
         let now = SystemClock::new().now_ms();
-        assert_eq!(remove(dir.path(), now - 60_000).pieces, 0, "it may still be at work");
+        assert_eq!(remove(dir.path(), now - 60_000).pieces, 0, "the upload may still be running");
         assert_eq!(remove(dir.path(), now + 60_000).pieces, 1);
         assert!(!piece.exists());
         assert_eq!(bucket.get(&key).await.unwrap(), "whole");

@@ -1,9 +1,11 @@
-//! The bucket for those who are waited for: a read fails soon when nothing comes, and says which bucket that is.
+//! Fail-fast bucket access for queries: a stalled read times out quickly, with an error that names the bucket.
 //!
-//! *Invariants:* a read takes as long as it needs while bytes come; only silence ends it. After one was ended the others fail
-//! at once for a moment, so that many queries do not wait one after another. Writes and listings are as they were.
+//! *Invariants:*
+//! - The timeout applies to idle time only, so a read continues as long as data arrives.
+//! - After a timeout, new reads fail immediately for a short time, so that queries do not each wait in turn.
+//! - Writes and listings pass through unchanged.
 //!
-//! *Not here:* repeats (`bucket`), work that nobody waits for: it has more time.
+//! *Not here:* retries (`bucket`), background work, which has longer timeouts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,12 +23,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::root_cause;
 
-/// How long nothing may come.
+/// Maximum time that a read may receive no data.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// For how long nobody asks again after that.
+/// How long new reads fail immediately after a timeout.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// A bucket that cannot be read now.
+/// The bucket is temporarily unreadable.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("bucket {url} cannot be read now: {reason}")]
 pub struct Away {
@@ -35,13 +37,13 @@ pub struct Away {
 }
 
 impl Away {
-    /// The one that caused `e`, if one did.
+    /// Finds this error in the source chain of `e`.
     pub fn behind<'e>(e: &'e (dyn std::error::Error + 'static)) -> Option<&'e Self> {
         std::iter::successors(Some(e), |e| e.source()).find_map(|e| e.downcast_ref())
     }
 }
 
-/// A store over the bucket.
+/// Wraps an object store with an idle timeout and a circuit breaker for reads.
 #[derive(Debug)]
 pub(super) struct Timely {
     inner: Arc<dyn ObjectStore>,
@@ -49,7 +51,7 @@ pub(super) struct Timely {
     silence: Arc<Silence>,
 }
 
-/// When the bucket last answered, and until when it is taken for away.
+/// Holds the time of the bucket's last response, and the time until which reads fail immediately.
 #[derive(Debug, Default)]
 struct Silence(Mutex<(Option<Instant>, Option<Instant>)>);
 
@@ -62,11 +64,11 @@ impl Silence {
         *self.0.lock() = (Some(Instant::now()), None);
     }
 
-    /// A read that began then was ended.
+    /// Records the timeout of a read that started waiting at `began`.
     fn gave_up(&self, began: Instant) {
         let mut silence = self.0.lock();
-        // One slow answer among others says nothing of the bucket.
-        if silence.0.is_none_or(|answered| answered < began) {
+        // If other reads succeeded meanwhile, one slow read does not indicate an outage.
+        if silence.0.is_none_or(|last| last < began) {
             silence.1 = Some(Instant::now() + PAUSE);
         }
     }
@@ -83,10 +85,10 @@ fn away(url: &Arc<str>, reason: String) -> object_store::Error {
 }
 
 fn nothing_came() -> String {
-    format!("nothing came for {} seconds", PATIENCE.as_secs())
+    format!("no data received for {} seconds", PATIENCE.as_secs())
 }
 
-/// What went wrong, in words that name the bucket unless it gave a proper answer.
+/// Converts generic failures to [`BucketUnavailable`]. Specific errors such as `NotFound` pass through.
 fn explain(url: &Arc<str>, e: object_store::Error) -> object_store::Error {
     match e {
         object_store::Error::Generic { source, .. } => away(url, root_cause(&*source)),
@@ -172,7 +174,7 @@ mod tests {
     use crate::store::Bucket;
     use crate::store::faulty::{Fault, Faulty};
 
-    /// An object that takes so many milliseconds, and how often it was asked for.
+    /// Returns a bucket with one object and `ms` of latency, the adjustable latency, and a request counter.
     async fn slow(ms: u64) -> (Bucket, Arc<AtomicU64>, Arc<AtomicU64>) {
         let (takes, asked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let (way, count) = (Arc::clone(&takes), Arc::clone(&asked));
@@ -195,10 +197,10 @@ mod tests {
         let e = bucket.get(&Path::from("a")).await.unwrap_err();
         assert_eq!(began.elapsed(), PATIENCE);
         let away = Away::behind(&e).unwrap().to_string();
-        assert_eq!(away, "bucket faulty:// cannot be read now: nothing came for 5 seconds");
+        assert_eq!(away, "bucket faulty:// cannot be read now: no data received for 5 seconds");
         let before = asked.load(Ordering::Relaxed);
         assert!(bucket.get(&Path::from("a")).await.is_err());
-        assert_eq!((began.elapsed(), asked.load(Ordering::Relaxed)), (PATIENCE, before), "nobody waits again");
+        assert_eq!((began.elapsed(), asked.load(Ordering::Relaxed)), (PATIENCE, before), "fails immediately");
         takes.store(0, Ordering::Relaxed);
         tokio::time::sleep(PAUSE).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
@@ -208,7 +210,7 @@ mod tests {
     async fn a_slow_bucket_is_waited_for() {
         let (bucket, ..) = slow(2_000).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
-        assert!(bucket.get_if_exists(&Path::from("b")).await.unwrap().is_none(), "what is not there is an answer");
+        assert!(bucket.get_if_exists(&Path::from("b")).await.unwrap().is_none(), "not found is not an outage");
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! What comes out of the cache, what it asks of the bucket, and what survives.
+//! Tests of the cache's results, bucket requests and persistence.
 
 use std::sync::atomic::AtomicUsize;
 
@@ -18,7 +18,7 @@ fn config(memory_bytes: usize, disk: Option<(PathBuf, usize)>) -> CacheConfig {
     CacheConfig { memory_bytes, disk, namespace: "cluster bucket".into() }
 }
 
-/// A file of `len` bytes behind a cache, and its key.
+/// Returns a cache over one file of `len` bytes, the cache's metrics and the file's key.
 async fn cached(len: usize, config: CacheConfig) -> (CachedStore, Metrics, Path) {
     let (memory, key, metrics) = (Arc::new(InMemory::new()), Path::from("a/b.parquet"), Metrics::default());
     memory.put(&key, content(len).into()).await.unwrap();
@@ -50,19 +50,19 @@ async fn ranges_come_out_as_they_are_in_the_file() {
 async fn each_piece_is_fetched_once_and_counted_for_the_query_that_fetched_it() {
     let (store, metrics, key) = cached(1 << 20, config(64 << 20, None)).await;
     let (first, second) = (Arc::new(FetchStats::default()), Arc::new(FetchStats::default()));
-    // Pieces 0, 1 (adjacent) and 3 (across a small gap): one request; piece 12 another.
+    // One request covers parts 0, 1 (adjacent) and 3 (across a small gap); part 12 needs another.
     let ranges = [10..PIECE_BYTES + 1, 3 * PIECE_BYTES..3 * PIECE_BYTES + 5, 12 * PIECE_BYTES..12 * PIECE_BYTES + 1];
     counting(first.clone(), store.get_ranges(&key, &ranges)).await.unwrap();
     let totals = first.totals();
     assert_eq!((totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses), (2, 5 * PIECE_BYTES, 0, 4));
-    // Piece 2 came with the gap.
+    // Part 2 was fetched to fill the gap.
     counting(second.clone(), store.get_range(&key, 0..4 * PIECE_BYTES)).await.unwrap();
     let totals = second.totals();
     assert_eq!((totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses), (0, 0, 4, 0));
     assert_eq!((metrics.fetch_requests.get(), metrics.cache_hits.get(), metrics.cache_misses.get()), (2, 4, 4));
 }
 
-/// A store that answers range reads only when a permit is given.
+/// Returns a store that counts its calls, and fails all of them if `fail` is set.
 fn gated(memory: Arc<InMemory>, calls: Arc<AtomicUsize>, fail: bool) -> Arc<dyn ObjectStore> {
     let bucket = Faulty::over(memory, move |_, _| {
         calls.fetch_add(1, Ordering::SeqCst);
@@ -79,7 +79,7 @@ async fn readers_that_miss_together_share_one_request_and_one_error() {
         let store = CachedStore::open(gated(memory, calls.clone(), fail), config(1 << 20, None), Metrics::default())
             .await
             .unwrap();
-        // All claims are made before any request is polled.
+        // All readers join the fetch before it is polled.
         let file = 7;
         let claims: Vec<_> = (0..20).flat_map(|_| store.fetches(&key, file, &[2, 3])).collect();
         let results = join_all(claims.into_iter().map(|(_, _, fetch)| fetch)).await;
@@ -95,7 +95,7 @@ async fn a_reader_that_goes_away_leaves_nothing_behind() {
     let abandoned = store.fetches(&key, 7, &[1]);
     let other = store.fetches(&key, 7, &[1]);
     drop(abandoned);
-    assert_eq!(other[0].2.clone().await.unwrap().len(), 1, "the other one carries it on");
+    assert_eq!(other[0].2.clone().await.unwrap().len(), 1, "the remaining reader completes the fetch");
     drop(store.fetches(&key, 7, &[2]));
     assert!(store.inner.inflight.lock().is_empty());
 }
@@ -123,7 +123,7 @@ async fn the_disk_keeps_pieces_for_the_next_process() {
     assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), whole);
     assert_eq!((metrics.fetch_requests.get(), again.fetch_requests.get(), again.cache_hits.get()), (1, 0, 16));
     drop(store);
-    // Another cluster over a bucket of the same name must not see them.
+    // Another cluster with the same bucket name must not see the cached parts.
     let other = CacheConfig { namespace: "other".into(), ..config(4 << 20, disk) };
     let (store, metrics, key) = cached(1 << 20, other).await;
     store.get_range(&key, 0..1).await.unwrap();
