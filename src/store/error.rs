@@ -38,16 +38,10 @@ pub enum Error {
     },
     /// Stored bytes differ from those committed in meta, or violate the format.
     #[error("{key} is damaged: {reason}")]
-    Corrupt {
-        key: String,
-        reason: String,
-    },
+    Corrupt { key: String, reason: String },
     /// The requested table version does not exist.
     #[error("table of tenant {tenant} has no version {version}")]
-    NoVersion {
-        tenant: TenantId,
-        version: u64,
-    },
+    NoVersion { tenant: TenantId, version: u64 },
     /// Another tool changed a table. The files that it removed still hold the tenant's data.
     #[error(
         "another tool changed the table of tenant {tenant}: {commit}. Inspect and revert the change with \
@@ -62,10 +56,7 @@ pub enum Error {
     },
     /// The local cache directory cannot be used.
     #[error("open cache in {path}: {reason}")]
-    Cache {
-        path: String,
-        reason: String,
-    },
+    Cache { path: String, reason: String },
 }
 
 impl Error {
