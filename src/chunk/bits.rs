@@ -1,13 +1,13 @@
-//! Bits into a growable byte buffer and out of a slice, most significant first.
+//! Bit-level writer and reader, most significant bit first.
 //!
-//! *Invariants:* the unused low bits of the last byte are zero. Reading past the end yields zeros and is seen by
-//! [`BitReader::overrun`], so that hot loops check once per sample instead of once per field.
+//! *Invariants:* the unused low bits of the last byte are zero. Reading past the end yields zeros and is detected by
+//! [`BitReader::check_overrun`], so that hot loops check once per sample instead of once per field.
 //!
-//! *Not here:* what the bits mean (`float`, `histogram`).
+//! *Not here:* sample encodings (`float`, `histogram`).
 
 use super::Error;
 
-/// The unused bits of the last byte of a buffer; the whole state of a bit writer.
+/// The number of unused bits in the last byte of a buffer. A bit writer needs no other state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Free(pub u8);
 
@@ -37,7 +37,8 @@ pub fn push_bits(buf: &mut Vec<u8>, free: &mut Free, value: u64, n: u32) {
     free.0 = (bytes as u32 * 8 - left) as u8;
 }
 
-/// Makes room for `more` bytes at the next size class of the allocator: a quarter of slack at most, not a half.
+/// Reserves `additional` bytes, rounded up to the allocator's next size class. This wastes at most a quarter of a large
+/// buffer, whereas doubling wastes up to half.
 #[cold]
 fn grow(buf: &mut Vec<u8>, more: usize) {
     let want = buf.len() + more;
@@ -46,7 +47,6 @@ fn grow(buf: &mut Vec<u8>, more: usize) {
     buf.reserve_exact(capacity - buf.len());
 }
 
-/// Reads bits of a slice.
 #[derive(Debug, Clone)]
 pub struct BitReader<'a> {
     data: &'a [u8],
@@ -54,12 +54,11 @@ pub struct BitReader<'a> {
 }
 
 impl<'a> BitReader<'a> {
-    /// A reader at the first bit of `data`.
     pub fn new(data: &'a [u8]) -> Self {
         Self { data, at: 0 }
     }
 
-    /// The next bits, left-aligned; at least 57 of them are valid, those past the end are zero.
+    /// Returns the next bits, left-aligned. At least 57 are valid, and bits past the end are zero.
     #[inline]
     pub fn peek(&self) -> u64 {
         let byte = self.at >> 3;
@@ -77,7 +76,7 @@ impl<'a> BitReader<'a> {
         u64::from_be_bytes(eight)
     }
 
-    /// Goes on by `n` bits.
+    /// Advances by `n` bits.
     #[inline]
     pub fn skip(&mut self, n: u32) {
         self.at += n as usize;
@@ -96,18 +95,17 @@ impl<'a> BitReader<'a> {
         value
     }
 
-    /// Reads one bit.
     #[inline]
     pub fn read_bit(&mut self) -> bool {
         self.read(1) == 1
     }
 
-    /// Bits left; 0 once past the end.
+    /// The number of unread bits; 0 past the end.
     pub fn left(&self) -> usize {
         (self.data.len() * 8).saturating_sub(self.at)
     }
 
-    /// Fails once more was read than there is.
+    /// Fails if the reader has advanced past the end of the data.
     #[inline]
     pub fn overrun(&self, part: &'static str) -> Result<(), Error> {
         if self.at > self.data.len() * 8 {
@@ -117,7 +115,7 @@ impl<'a> BitReader<'a> {
     }
 }
 
-/// Bits of a signed number in each class of [`push_signed`].
+/// Bit width of each class of [`push_signed`].
 const CLASSES: [u32; 5] = [0, 6, 12, 24, 64];
 
 /// Appends a signed number: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 6, 12, 24 or 64 bits.
@@ -136,7 +134,7 @@ pub fn push_signed(buf: &mut Vec<u8>, free: &mut Free, n: i64) {
     }
 }
 
-/// Reads what [`push_signed`] wrote.
+/// Reads a number written by [`push_signed`].
 pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
     let class = r.peek().leading_ones().min(4);
     if class == 0 {
@@ -148,7 +146,7 @@ pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
     sign_extend(r.read(bits), bits)
 }
 
-/// Appends the change of the distance of timestamps, within 33 bits: `0`, `10` + 5, `110` + 9, `1110` + 16, `1111` + 33.
+/// Appends a timestamp delta-of-delta of up to 33 bits: `0`, `10` + 5, `110` + 9, `1110` + 16 or `1111` + 33.
 #[inline]
 pub fn push_dod(buf: &mut Vec<u8>, free: &mut Free, dod: i64) {
     let (prefix, prefix_len, bits) = match dod {
@@ -162,7 +160,7 @@ pub fn push_dod(buf: &mut Vec<u8>, free: &mut Free, dod: i64) {
     push_bits(buf, free, (prefix << bits) | low, prefix_len + bits);
 }
 
-/// Reads what [`push_dod`] wrote; `word` is what the reader peeks at.
+/// Reads a delta-of-delta written by [`push_dod`]. `word` must be the current result of `r.peek()`.
 #[inline]
 pub fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
     let (prefix, bits) = match word.leading_ones() {
@@ -179,13 +177,13 @@ pub fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
     sign_extend(word << prefix >> (64 - bits), bits)
 }
 
-/// Whether `n` fits `bits` bits of two's complement; only 0 fits none.
+/// Whether `n` fits in `bits` bits of two's complement. Only 0 fits in zero bits.
 #[inline]
 pub fn fits(n: i64, bits: u32) -> bool {
     if bits == 0 { n == 0 } else { sign_extend(n as u64, bits) == n }
 }
 
-/// The signed number in the low `bits` (1..=64) of `raw`.
+/// Sign-extends the low `bits` (1..=64) of `raw`.
 #[inline]
 pub fn sign_extend(raw: u64, bits: u32) -> i64 {
     ((raw << (64 - bits)) as i64) >> (64 - bits)
@@ -200,12 +198,12 @@ pub fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
     buf.push(n as u8);
 }
 
-/// Appends a signed number, zigzag.
+/// Appends a signed number as a zigzag varint.
 pub fn push_zigzag(buf: &mut Vec<u8>, n: i64) {
     push_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
 }
 
-/// Splits an unsigned LEB128 number off.
+/// Consumes an unsigned LEB128 number from the front of `data`.
 pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
     let mut n = 0u64;
     for shift in (0..70).step_by(7) {
@@ -224,7 +222,7 @@ pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
     Err(Error::Malformed("a varint has more than 64 bits"))
 }
 
-/// Splits a zigzag number off.
+/// Consumes a zigzag varint from the front of `data`.
 pub fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
     let n = take_varint(data)?;
     Ok((n >> 1) as i64 ^ -((n & 1) as i64))

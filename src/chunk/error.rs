@@ -1,24 +1,23 @@
-//! What can be wrong with the bytes of a chunk.
+//! Chunk decoding errors.
 //!
-//! *Invariants:* every variant means that the bytes are not what an encoder wrote.
+//! *Invariants:* every variant means that the bytes are corrupt.
 
 use crate::error::{HasKind, Kind};
 
-/// Why a chunk could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Fewer bytes than the header, or than the header promises.
-    #[error("read chunk: {len} bytes end inside {part}")]
+    /// The data is shorter than the header, or than the header implies.
+    #[error("read chunk: data is truncated in {part} ({len} bytes available)")]
     Truncated {
-        /// Bytes there are.
+        /// The number of bytes available.
         len: usize,
-        /// What was being read.
+        /// The part of the chunk that was being read.
         part: &'static str,
     },
-    /// The kind byte is not one of this version.
+    /// This version does not support the kind byte.
     #[error("read chunk: unknown kind byte {0:#04x}")]
     UnknownKind(u8),
-    /// Content that no encoder writes.
+    /// The content violates the format.
     #[error("read chunk: {0}")]
     Malformed(&'static str),
 }

@@ -1,26 +1,36 @@
-//! Floats, bit-packed: delta of delta for timestamps, and per value the cheapest of "same", a decimal step or an XOR.
+//! Float encoding: delta-of-delta timestamps, and each value as a repeat, a decimal step or an XOR, whichever is
+//! shortest.
 //!
-//! *Invariants:* every value comes back with its very bits, NaN payloads included: a decimal step is written only after
-//! checking that it decodes to them. Timestamps of a chunk lie within 2³² ms.
+//! This is Gorilla (Pelkonen et al., VLDB 2015) plus decimal steps. Most real values are short decimals (counts, bytes,
+//! hundredths of seconds), which have a long XOR but a small decimal step.
 //!
-//! *Not here:* the header (`packed`), when to begin a new chunk (`head`).
+//! *Terms:*
+//! - *scale*: a power of ten that turns a short decimal into an integer.
+//! - *decimal step*: the integer difference between two consecutive scaled values.
+//! - *XOR window*: the bits of an XOR between its leading and trailing zeros; later values can reuse it.
 //!
-//! Gorilla (Pelkonen et al., VLDB 2015) with one addition: most values in the wild are short decimals (counts, bytes,
-//! hundredths of seconds), for which the XOR of two doubles is long and the step of the decimal is short.
+//! *Flow:*
+//! 1. [`FloatEncoder::push`] stores the first sample uncompressed, and each later one relative to its predecessor.
+//! 2. [`FloatEncoder::finish`] returns a [`Chunk`] and resets the encoder.
+//!
+//! *Invariants:* every value round-trips bit for bit, including NaN payloads: the encoder verifies each decimal step
+//! before writing it. A chunk spans less than 2³² ms.
+//!
+//! *Not here:* the header (`packed`), when to cut a new chunk (`head`).
 
 use super::bits::{BitReader, Free, fits, push_bits, push_dod, read_dod, sign_extend};
 use super::packed::HEADER;
 use super::{Chunk, ChunkKind, Error, StartRuns};
 use crate::model::Columns;
 
-/// Powers of ten a decimal may be scaled by.
+/// The scales available for decimal steps.
 const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
-/// Bits of a decimal step in each class.
+/// Bit width of a decimal step in each class.
 const STEP_BITS: [u32; 4] = [5, 10, 18, 34];
-/// Beyond this a double has no fraction left to speak of; keeps the scaled numbers exact.
+/// 2⁵², above which a double has no fractional bits. This limit keeps scaled values exact.
 const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
 
-/// The samples of an open chunk and what is needed to append the next one.
+/// An open float chunk, with the state needed to append the next sample.
 #[derive(Debug, Clone)]
 pub struct FloatEncoder {
     buf: Vec<u8>,
@@ -29,7 +39,7 @@ pub struct FloatEncoder {
     delta: u32,
     count: u16,
     free: Free,
-    /// Leading zeros of the current XOR window; above 64: there is none yet.
+    /// Leading zeros of the current XOR window; above 64 if there is no window yet.
     leading: u8,
     trailing: u8,
     scale: u8,
@@ -52,24 +62,23 @@ impl Default for FloatEncoder {
 }
 
 impl FloatEncoder {
-    /// Number of samples.
+    /// The number of samples in the open chunk.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Timestamp of the newest sample ever appended, chunks finished before included; `i64::MIN` before the first.
+    /// Timestamp of the newest sample ever appended, including finished chunks; initially `i64::MIN`.
     pub fn last_t(&self) -> i64 {
         self.t
     }
 
-    /// Moves the newest timestamp of an empty encoder.
+    /// Sets the newest timestamp. The encoder must be empty.
     pub fn set_last_t(&mut self, t: i64) {
-        debug_assert!(self.is_empty(), "BUG: the newest timestamp of an open chunk is its last sample's");
+        debug_assert!(self.is_empty(), "BUG: set_last_t called on a non-empty encoder");
         self.t = t;
     }
 
@@ -83,18 +92,17 @@ impl FloatEncoder {
         self.buf.get(8..HEADER).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }
 
-    /// Bytes of the chunk so far.
+    /// Encoded size of the open chunk.
     pub fn bytes(&self) -> usize {
         self.buf.len()
     }
 
-    /// Heap bytes held.
     pub fn heap_bytes(&self) -> usize {
         self.buf.capacity()
     }
 
-    /// Appends a sample; the caller keeps `t` above [`FloatEncoder::last_t`], the chunk within 2³² ms and the count
-    /// within `u16`.
+    /// Appends a sample. The caller must keep `t` above [`FloatEncoder::last_t`], the chunk's span below 2³² ms and the
+    /// sample count within `u16`.
     #[inline]
     pub fn push(&mut self, t: i64, v: f64) {
         if self.count == 0 {
@@ -132,7 +140,7 @@ impl FloatEncoder {
 
     fn push_value(&mut self, v: f64) {
         let xor = v.to_bits() ^ self.v.to_bits();
-        // 5 bits of leading zeros: 31 at most.
+        // The count of leading zeros is stored in 5 bits.
         let (leading, trailing) = (xor.leading_zeros().min(31), xor.trailing_zeros());
         let fits_window = u32::from(self.leading) <= leading && u32::from(self.trailing) <= trailing;
         let fresh = 15 + 64 - leading - trailing;
@@ -175,7 +183,7 @@ impl FloatEncoder {
         push_bits(&mut self.buf, &mut self.free, ((class as u64) << bits) | low, 2 + bits);
     }
 
-    /// The smallest other scale at which the value is a decimal step away.
+    /// Finds the smallest other scale at which `v` can be encoded as a decimal step. Returns scale, step and class.
     #[cold]
     fn other_scale(&self, v: f64) -> Option<(u8, i64, usize)> {
         (0..SCALES.len() as u8).filter(|scale| *scale != self.scale).find_map(|scale| {
@@ -185,12 +193,12 @@ impl FloatEncoder {
         })
     }
 
-    /// The samples so far as a finished chunk; `None` when there are none.
+    /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         (self.count > 0).then(|| Chunk::seal(ChunkKind::Float, self.count, self.t, &self.buf, starts))
     }
 
-    /// The newest sample alone as a finished chunk; `starts` are those of all samples so far.
+    /// Returns a chunk with only the newest sample. `starts` covers all samples of the open chunk.
     pub fn newest(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let mut payload = [0; HEADER + 8];
         payload[8..HEADER].copy_from_slice(&self.t.to_le_bytes());
@@ -200,7 +208,7 @@ impl FloatEncoder {
         (self.count > 0).then(|| Chunk::seal(ChunkKind::Float, 1, self.t, &payload, Some(&start)))
     }
 
-    /// Finishes the chunk and begins anew, remembering the newest timestamp.
+    /// Finishes the chunk and resets the encoder, keeping the newest timestamp.
     pub fn finish(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let chunk = self.snapshot(starts)?;
         *self = Self { t: self.t, ..Self::default() };
@@ -208,20 +216,20 @@ impl FloatEncoder {
     }
 }
 
-/// The whole number nearest to `v` at a scale; wrong numbers do no harm, they only fail the encoder's check.
+/// Rounds `v * scale` to the nearest integer. An inexact result is harmless, because the encoder verifies each step.
 #[inline]
 fn scaled(v: f64, scale: f64) -> i64 {
     let x = v * scale;
     (x + f64::copysign(0.5, x)) as i64
 }
 
-/// What a decoder makes of a step.
+/// Decodes a decimal step.
 #[inline]
 fn apply_step(last: f64, step: i64, scale: f64) -> f64 {
     scaled(last, scale).wrapping_add(step) as f64 / scale
 }
 
-/// The step from `last` to `v` at a scale, if it leads to the very bits of `v`.
+/// Returns the step from `last` to `v` at `scale`, if it decodes to exactly the bits of `v`.
 #[inline]
 fn decimal_step(last: f64, v: f64, scale: u8) -> Option<i64> {
     let scale = SCALES[usize::from(scale) & 7];
@@ -246,7 +254,7 @@ struct Decoder<'a> {
     scale: f64,
 }
 
-/// Appends the samples of a float payload to `out`, up to the first one that is not before `until`.
+/// Appends the samples of a float payload to `out`. Stops once it has decoded a sample at or after `until`.
 pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
     let Some((first, rest)) = payload.split_first_chunk::<8>() else {
         return Err(Error::Truncated { len: payload.len(), part: "the first value" });
@@ -269,16 +277,17 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out
 }
 
 impl Decoder<'_> {
-    /// Reads one sample, or a run of equal steps; the number read.
+    /// Reads one sample, or a run with unchanged timestamp delta and value. Returns the number of samples read.
     #[inline]
     fn next(&mut self, left: usize, out: &mut Columns) -> Result<usize, Error> {
         let word = self.r.peek();
         if word >> 62 == 0 {
-            // Each pair of zero bits is a sample with the same step and value; 56 bits of the word are valid.
+            // Each pair of zero bits is a sample with unchanged delta and value. Only 56 bits of the word are used,
+            // because the rest may be invalid.
             let run = (word.leading_zeros().min(56) as usize / 2).min(left);
             self.r.skip(2 * run as u32);
             if self.delta <= 0 {
-                return Err(Error::Malformed("timestamps do not ascend"));
+                return Err(Error::Malformed("timestamps are not strictly increasing"));
             }
             let (t, delta) = (self.t, self.delta);
             out.timestamps.extend((1..=run as i64).map(|i| t.wrapping_add(delta.wrapping_mul(i))));
@@ -288,7 +297,7 @@ impl Decoder<'_> {
         }
         self.delta += read_dod(&mut self.r, word);
         if self.delta <= 0 {
-            return Err(Error::Malformed("timestamps do not ascend"));
+            return Err(Error::Malformed("timestamps are not strictly increasing"));
         }
         self.t = self.t.wrapping_add(self.delta);
         self.read_value()?;
@@ -305,7 +314,7 @@ impl Decoder<'_> {
             1 => self.read_step(word << 2, 2),
             2 => {
                 if self.bits == 0 {
-                    return Err(Error::Malformed("a value uses an XOR window before there is one"));
+                    return Err(Error::Malformed("a value uses an undefined XOR window"));
                 }
                 self.r.skip(3);
                 self.read_xor();
@@ -327,7 +336,7 @@ impl Decoder<'_> {
         Ok(())
     }
 
-    /// Reads class and step at the head of `word`, which is `skipped` bits past the reader.
+    /// Reads class and step from the high bits of `word`, which starts `skipped` bits after the reader's position.
     #[inline]
     fn read_step(&mut self, word: u64, skipped: u32) {
         let bits = STEP_BITS[(word >> 62) as usize];

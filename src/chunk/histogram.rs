@@ -1,13 +1,22 @@
-//! Native histograms, bit-packed: each sample as the difference to the one before.
+//! Native histogram encoding: each sample is stored as a delta from its predecessor.
 //!
-//! *Invariants:* all samples of a chunk share schema, zero threshold, custom bounds, gauge flag and coding; in a counter
-//! chunk no count ever falls, and only the last sample may be a stale marker ([`HistogramEncoder::accepts`]). That is
-//! what lets a reader give hints: the first sample of a counter chunk is `Unknown`, the others are `NotReset`.
+//! The rules for counter reset hints follow Prometheus `tsdb/chunkenc/histogram_meta.go`. Unlike in Prometheus, new
+//! buckets do not recode the chunk: a sample with a different layout stores its own spans.
 //!
-//! *Not here:* the header (`packed`), windows (`head`).
+//! *Terms:*
+//! - *layout*: the positive and negative spans of a histogram.
+//! - *count encoding*: integer deltas or float XORs.
 //!
-//! Source of the hint rules: Prometheus `tsdb/chunkenc/histogram_meta.go`. Unlike there, new buckets do not rewrite the
-//! chunk: a sample whose layout differs carries its own.
+//! *Flow:*
+//! 1. The caller checks [`HistogramEncoder::accepts`], and finishes the chunk if that returns `false`.
+//! 2. [`HistogramEncoder::push`] appends the sample. The first sample also writes the payload header.
+//!
+//! *Invariants:*
+//! - All samples of a chunk share schema, zero threshold, custom bounds, gauge flag and count encoding.
+//! - No count decreases within a counter chunk, and only the last sample may be a stale marker.
+//! - A reader can therefore derive hints: `Unknown` for the first sample of a counter chunk, `NotReset` for the rest.
+//!
+//! *Not here:* the chunk header (`packed`), windows (`head`).
 
 use std::sync::Arc;
 
@@ -19,18 +28,17 @@ use super::packed::HEADER;
 use super::{Chunk, ChunkKind, Error, StartRuns};
 use crate::model::{Columns, Histogram, ResetHint, Span};
 
-/// Flag of the payload: a gauge histogram.
+/// Payload flag: the chunk holds gauge histograms.
 const GAUGE: u8 = 1;
-/// Flag of the payload: the sender's counts were integers.
+/// Payload flag: the sender's counts were integers.
 const INTEGER: u8 = 2;
-/// Most heap bytes the histograms of one chunk may decode to; encoders stay far below.
+/// Limit on the decoded heap size of one chunk. Encoders stay far below it.
 const DECODED_MAX: usize = 64 << 20;
-/// Heap bytes of decoded histograms at which an encoder is full.
+/// Decoded heap size at which an encoder cuts the chunk.
 const FULL_DECODED: usize = 4 << 20;
-/// Most samples per chunk.
 const FULL_SAMPLES: usize = 128;
 
-/// The histograms of an open chunk.
+/// An open histogram chunk.
 #[derive(Debug, Clone, Default)]
 pub struct HistogramEncoder {
     buf: Vec<u8>,
@@ -44,22 +52,21 @@ pub struct HistogramEncoder {
 }
 
 impl HistogramEncoder {
-    /// Number of samples.
+    /// The number of samples in the open chunk.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes of the chunk so far.
+    /// Encoded size of the open chunk.
     pub fn bytes(&self) -> usize {
         self.buf.len()
     }
 
-    /// Heap bytes held (the newest histogram included).
+    /// Heap usage, including the newest histogram.
     pub fn heap_bytes(&self) -> usize {
         self.buf.capacity() + self.last.as_ref().map_or(0, |h| h.heap_bytes() + 16)
     }
@@ -69,7 +76,6 @@ impl HistogramEncoder {
         self.buf.get(8..HEADER).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }
 
-    /// The newest sample.
     pub fn last(&self) -> Option<&Arc<Histogram>> {
         self.last.as_ref()
     }
@@ -93,8 +99,8 @@ impl HistogramEncoder {
             && (gauge || (h.reset_hint != ResetHint::Reset && !falls(last, h)))
     }
 
-    /// Appends a sample that [`HistogramEncoder::accepts`] allows; the caller keeps `t` ascending and the chunk within
-    /// 2³² ms.
+    /// Appends a sample that passed [`HistogramEncoder::accepts`]. The caller must keep `t` increasing and the chunk's
+    /// span below 2³² ms.
     pub fn push(&mut self, t: i64, h: Arc<Histogram>) {
         let none = Histogram::default();
         let stale = h.is_stale();
@@ -109,7 +115,7 @@ impl HistogramEncoder {
             self.delta = delta;
             let last = self.last.take().unwrap_or_default();
             if stale {
-                // Only the marker counts; its buckets do not.
+                // A stale marker is identified by its sum, so its buckets are dropped.
                 self.push_counts(&last, &Histogram { sum: h.sum, ..none }, false);
             } else {
                 self.push_counts(&last, &h, false);
@@ -135,7 +141,7 @@ impl HistogramEncoder {
         self.free = Free::default();
     }
 
-    /// Appends layout and numbers as differences to `last`; after a change of layout buckets count from 0.
+    /// Appends layout, counts and sum relative to `last`. After a layout change, buckets are relative to 0.
     fn push_counts(&mut self, last: &Histogram, h: &Histogram, first: bool) {
         let same = !first && h.positive_spans == last.positive_spans && h.negative_spans == last.negative_spans;
         push_bits(&mut self.buf, &mut self.free, u64::from(!same), 1);
@@ -170,13 +176,13 @@ impl HistogramEncoder {
         }
     }
 
-    /// The samples so far as a finished chunk; `None` when there are none.
+    /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let kind = if self.integer { ChunkKind::IntegerHistogram } else { ChunkKind::FloatHistogram };
         (self.count > 0).then(|| Chunk::seal(kind, self.count, self.t, &self.buf, starts))
     }
 
-    /// Finishes the chunk and begins anew.
+    /// Finishes the chunk and resets the encoder.
     pub fn finish(&mut self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let chunk = self.snapshot(starts);
         *self = Self::default();
@@ -184,19 +190,20 @@ impl HistogramEncoder {
     }
 }
 
-/// Heap bytes of a decoded histogram; by lengths, since capacities differ from replica to replica and this decides cuts.
+/// Heap size of a decoded histogram. This decides where chunks are cut, so it uses lengths: capacities differ between
+/// replicas.
 fn weight(h: &Histogram) -> usize {
     let spans = h.positive_spans.len() + h.negative_spans.len();
     size_of::<Histogram>() + 8 * (spans + h.positive.len() + h.negative.len() + h.custom_values.len())
 }
 
-/// Whether every count survives a trip through `i64`: the condition for the integer coding.
+/// Whether every count round-trips through `i64`, as the integer encoding requires.
 fn counts_are_integers(h: &Histogram) -> bool {
     let whole = |c: &f64| (*c as i64 as f64).to_bits() == c.to_bits();
     h.integer && whole(&h.count) && whole(&h.zero_count) && h.positive.iter().all(whole) && h.negative.iter().all(whole)
 }
 
-/// Whether some count of `now` is below that of `last`: a counter reset.
+/// Whether any count decreased from `last` to `current`.
 fn falls(last: &Histogram, now: &Histogram) -> bool {
     now.count < last.count
         || now.zero_count < last.zero_count
@@ -226,7 +233,7 @@ fn buckets<'a>((spans, counts): (&'a [Span], &'a [f64])) -> impl Iterator<Item =
     indices.zip(counts.iter().copied())
 }
 
-/// `0` for equal bits, else `1`, 6 bits of leading zeros, 6 bits of length − 1 and the middle.
+/// Writes `0` for equal bits; otherwise `1`, the leading zeros (6 bits), length − 1 (6 bits) and the significant bits.
 fn push_xor(buf: &mut Vec<u8>, free: &mut Free, last: f64, now: f64) {
     let xor = last.to_bits() ^ now.to_bits();
     if xor == 0 {
@@ -252,7 +259,7 @@ fn read_xor(r: &mut BitReader<'_>, last: f64) -> Result<f64, Error> {
 struct Decoder<'a> {
     r: BitReader<'a>,
     integer: bool,
-    /// The sample before; at first what the chunk's head says.
+    /// The previous sample; initialised from the payload header.
     last: Histogram,
 }
 
@@ -274,7 +281,7 @@ pub(super) fn decode(
             delta += read_dod(&mut d.r, word);
             t = t.wrapping_add(delta);
             if delta <= 0 {
-                return Err(Error::Malformed("timestamps do not ascend"));
+                return Err(Error::Malformed("timestamps are not strictly increasing"));
             }
         }
         d.next()?;
@@ -285,7 +292,7 @@ pub(super) fn decode(
         }
         decoded += weight(&h);
         if decoded > DECODED_MAX {
-            return Err(Error::Malformed("its histograms take more memory than any encoder would write"));
+            return Err(Error::Malformed("the decoded histograms exceed the size limit"));
         }
         out.push_histogram(t, Arc::new(h));
     }
@@ -294,10 +301,10 @@ pub(super) fn decode(
 
 fn read_head(payload: &mut &[u8]) -> Result<Histogram, Error> {
     let len = payload.len();
-    let truncated = || Error::Truncated { len, part: "the histogram head" };
+    let truncated = || Error::Truncated { len, part: "the histogram header" };
     let (flags, rest) = payload.split_first().ok_or_else(truncated)?;
     *payload = rest;
-    let schema = i32::try_from(take_zigzag(payload)?).map_err(|_| Error::Malformed("the schema is not 32 bits"))?;
+    let schema = i32::try_from(take_zigzag(payload)?).map_err(|_| Error::Malformed("the schema overflows i32"))?;
     let next_f64 = |payload: &mut &[u8]| {
         let (bytes, rest) = payload.split_first_chunk::<8>().ok_or_else(truncated)?;
         *payload = rest;
@@ -321,7 +328,7 @@ fn read_head(payload: &mut &[u8]) -> Result<Histogram, Error> {
 }
 
 impl Decoder<'_> {
-    /// Turns `last` into the next sample.
+    /// Decodes the next sample into `last`.
     fn next(&mut self) -> Result<(), Error> {
         if self.r.read_bit() {
             (self.last.positive_spans, self.last.positive) = self.read_spans()?;
@@ -332,7 +339,7 @@ impl Decoder<'_> {
         self.last.sum = read_xor(&mut self.r, self.last.sum)?;
         let buckets = self.last.positive.len() + self.last.negative.len();
         if buckets > self.r.left() {
-            return Err(Error::Malformed("it has more buckets than bits"));
+            return Err(Error::Malformed("more buckets than the remaining data can hold"));
         }
         for i in 0..self.last.positive.len() {
             self.last.positive[i] = self.read_number(self.last.positive[i])?;
@@ -350,11 +357,11 @@ impl Decoder<'_> {
         read_xor(&mut self.r, last)
     }
 
-    /// Reads the spans of one side, and as many zero counts as they have buckets.
+    /// Reads the positive or negative spans, and returns them with zeroed buckets.
     fn read_spans(&mut self) -> Result<(Vec<Span>, Vec<f64>), Error> {
-        let too_many = Error::Malformed("it has more spans or buckets than bits");
+        let too_many = Error::Malformed("more spans or buckets than the remaining data can hold");
         let spans = read_signed(&mut self.r);
-        // A span takes two bits at least, a bucket one.
+        // A span needs at least two bits, and a bucket at least one.
         if spans < 0 || spans as u64 > self.r.left() as u64 / 2 {
             return Err(too_many);
         }

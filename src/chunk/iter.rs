@@ -1,7 +1,7 @@
-//! Reads the chunks of one series in order of time, merging those that overlap.
+//! Reads the chunks of one series in time order, merging overlapping chunks.
 //!
-//! *Invariants:* what comes out ascends strictly; of samples with equal timestamps the one from the earlier chunk of the
-//! list wins. A histogram keeps the hint `NotReset` only behind the very sample it was packed behind.
+//! *Invariants:* output timestamps increase strictly. For duplicate timestamps, the chunk listed first wins. A
+//! histogram keeps its `NotReset` hint only if it still follows its predecessor in the chunk.
 //!
 //! *Not here:* decoding one chunk (`float`, `histogram`).
 
@@ -10,33 +10,33 @@ use std::sync::Arc;
 use super::{Chunk, Error};
 use crate::model::{Columns, ResetHint, TimeRange};
 
-/// Hands out the samples of some chunks inside a range, one chunk (or group of overlapping chunks) at a time.
+/// Yields the samples within a time range, one chunk (or group of overlapping chunks) at a time.
 #[derive(Debug, Clone)]
 pub struct ChunkCursor {
-    /// By first timestamp, latest first, so that the next is popped off; the number is the rank in the given list.
+    /// Unread chunks with their indexes in the input. Sorted by descending first timestamp, so `pop` returns the next.
     rest: Vec<(usize, Chunk)>,
     range: TimeRange,
 }
 
 impl ChunkCursor {
-    /// A cursor over chunks given in order of commitment.
+    /// Creates a cursor. `chunks` must be in commit order.
     pub fn new(chunks: impl IntoIterator<Item = Chunk>, range: TimeRange) -> Self {
         let mut rest: Vec<_> = chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
         rest.sort_by_key(|(rank, chunk)| std::cmp::Reverse((chunk.first_t(), *rank)));
         Self { rest, range }
     }
 
-    /// Whether nothing is left for sure.
+    /// Whether all chunks have been read. `false` does not guarantee more samples in the range.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// Upper bound of the samples left.
+    /// An upper bound on the number of remaining samples.
     pub fn samples_left(&self) -> usize {
         self.rest.iter().map(|(_, c)| c.len()).sum()
     }
 
-    /// Clears `out` and fills it with the next samples; `false` when there are none left.
+    /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
     pub fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         while let Some((rank, chunk)) = self.rest.pop() {
             out.clear();
@@ -73,7 +73,7 @@ fn merge_chunks(group: &[(usize, Chunk)]) -> Result<Columns, Error> {
     Ok(merge(&columns))
 }
 
-/// Merges columns into one; of equal timestamps the first in the list wins.
+/// Merges `sources` in time order. For duplicate timestamps, the source listed first wins.
 pub fn merge(sources: &[Columns]) -> Columns {
     let mut out = Columns::default();
     let mut at = vec![0usize; sources.len()];
@@ -83,7 +83,7 @@ pub fn merge(sources: &[Columns]) -> Columns {
         let next = heads.filter_map(|(s, (c, i))| c.timestamps.get(*i).map(|t| (*t, s))).min();
         let Some((t, s)) = next else { return out };
         let (source, i) = (&sources[s], at[s]);
-        // Whether the sample before, in its own chunk, is also the one before in the merged order.
+        // Whether the sample has the same predecessor in the output as in its source.
         let follows = from == s;
         match source.histogram(i) {
             Some(h) if h.reset_hint == ResetHint::NotReset && !follows => {

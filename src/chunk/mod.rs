@@ -1,9 +1,19 @@
-//! Samples of one series over a short span, packed: floats and native histograms, with optional start timestamps.
+//! Compressed samples of one series over a short span: floats and native histograms, with optional start timestamps.
 //!
-//! *Invariants:* a chunk is one self-describing run of bytes (`format.md`); its timestamps ascend strictly; decoding any
-//! bytes ends in samples or in [`Error`], with memory bounded by the length of the input.
+//! *Terms:*
+//! - *open chunk*: an encoder that still accepts samples.
+//! - *finished chunk*: an immutable [`Chunk`].
+//! - *start timestamp*: the time at which a counter was created; 0 means none.
 //!
-//! *Not here:* which chunk a sample belongs to, windows, duplicates (`head`); long-term storage (`block`).
+//! *Flow:*
+//! 1. [`FloatEncoder`] or [`HistogramEncoder`] appends samples, and [`StartRuns`] records their start timestamps.
+//! 2. The encoder's `finish` or `snapshot` produces a [`Chunk`].
+//! 3. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
+//!
+//! *Invariants:* a chunk is a self-describing byte string (`format.md`) with strictly increasing timestamps. Decoding
+//! arbitrary bytes returns samples or an [`Error`], with memory bounded by the length of the input.
+//!
+//! *Not here:* assigning samples to chunks, windows, duplicates (`head`); long-term storage (`block`).
 #![doc = ""]
 #![doc = include_str!("format.md")]
 

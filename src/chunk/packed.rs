@@ -1,7 +1,7 @@
-//! A finished chunk: one shared run of bytes that describes itself.
+//! A finished chunk: a reference-counted, self-describing byte string.
 //!
-//! *Invariants:* the header was checked when the bytes came in, so its fields can be trusted; the payload is checked
-//! while it is decoded.
+//! *Invariants:* the header is validated on construction, so its fields can be trusted. The payload is validated during
+//! decoding.
 //!
 //! *Not here:* writing payloads (`float`, `histogram`), reading several chunks in order (`iter`).
 
@@ -11,29 +11,27 @@ use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, float, histogram};
 use crate::model::{Columns, TimeRange};
 
-/// Bytes of the header.
 pub(super) const HEADER: usize = 16;
 /// Flag in the kind byte: a section of start timestamps follows the payload.
 const HAS_STARTS: u8 = 0x80;
 
-/// What a chunk holds.
+/// The sample type and encoding of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChunkKind {
-    /// Floats.
     Float = 1,
-    /// Histograms with counts coded as integers.
+    /// Histograms with counts encoded as integers.
     IntegerHistogram = 2,
-    /// Histograms with counts coded as floats.
+    /// Histograms with counts encoded as floats.
     FloatHistogram = 3,
 }
 
-/// The samples of one series, packed and immutable; cheap to clone.
+/// Compressed, immutable samples of one series; cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Chunk(Arc<[u8]>);
 
 impl Chunk {
-    /// Takes stored bytes, checking the header.
+    /// Copies a stored chunk and validates its header.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         let Some(header) = bytes.first_chunk::<HEADER>() else {
             return Err(Error::Truncated { len: bytes.len(), part: "the header" });
@@ -46,12 +44,12 @@ impl Chunk {
             return Err(Error::Malformed("the last timestamp overflows"));
         }
         if chunk.len() == 0 {
-            return Err(Error::Malformed("it has no samples"));
+            return Err(Error::Malformed("the chunk has no samples"));
         }
         Ok(chunk)
     }
 
-    /// Finishes a payload written behind an empty header.
+    /// Builds a chunk from an encoder's buffer, whose header contains only the first timestamp so far.
     pub(super) fn seal(kind: ChunkKind, count: u16, last_t: i64, buf: &[u8], starts: Option<&StartRuns>) -> Self {
         let mut arc: Arc<[u8]> = match starts.filter(|s| !s.is_empty()) {
             None => Arc::from(buf),
@@ -73,12 +71,10 @@ impl Chunk {
         Self(arc)
     }
 
-    /// The bytes, to be stored.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// What it holds.
     pub fn kind(&self) -> ChunkKind {
         match self.0[0] & !HAS_STARTS {
             2 => ChunkKind::IntegerHistogram,
@@ -97,27 +93,26 @@ impl Chunk {
         u32::from_le_bytes([self.0[4], self.0[5], self.0[6], self.0[7]])
     }
 
-    /// Timestamp of the first sample, milliseconds.
+    /// Timestamp of the first sample, in milliseconds.
     pub fn first_t(&self) -> i64 {
         i64::from_le_bytes(self.0[8..16].first_chunk().copied().unwrap_or_default())
     }
 
-    /// Timestamp of the last sample, milliseconds.
+    /// Timestamp of the last sample, in milliseconds.
     pub fn last_t(&self) -> i64 {
         self.first_t() + i64::from(self.span())
     }
 
-    /// From the first to the last sample.
     pub fn range(&self) -> TimeRange {
         TimeRange::new(self.first_t(), self.last_t())
     }
 
-    /// Heap bytes held, shared by all clones.
+    /// Size of the allocation that all clones share.
     pub fn heap_bytes(&self) -> usize {
         self.0.len() + 2 * size_of::<usize>()
     }
 
-    /// Appends all samples to `out`, whose last timestamp must be earlier. After an error `out` holds garbage.
+    /// Appends all samples to `out`, which must end before this chunk starts. After an error, `out` is invalid.
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
         let (payload, starts) = self.split()?;
         let before = out.len();
@@ -126,7 +121,7 @@ impl Chunk {
             kind => histogram::decode(kind, payload, self.first_t(), self.len(), out)?,
         }
         if out.timestamps.last() != Some(&self.last_t()) {
-            return Err(Error::Malformed("the last timestamp is not the one in the header"));
+            return Err(Error::Malformed("the last timestamp does not match the header"));
         }
         match starts {
             Some(section) => StartRuns::read_into(section, before, out)?,
@@ -136,7 +131,7 @@ impl Chunk {
         Ok(())
     }
 
-    /// Appends the samples up to a time to `out`, maybe more of them, and without start timestamps.
+    /// Appends at least the samples up to `until` to `out`. Float chunks omit their start timestamps.
     pub fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
         if self.kind() != ChunkKind::Float {
             return self.decode(out);
@@ -144,7 +139,7 @@ impl Chunk {
         float::decode(self.split()?.0, self.first_t(), self.len(), until, out)
     }
 
-    /// Payload and section of start timestamps.
+    /// Splits the body into the payload and the optional start timestamps.
     fn split(&self) -> Result<(&[u8], Option<&[u8]>), Error> {
         let body = &self.0[HEADER..];
         if self.0[0] & HAS_STARTS == 0 {
@@ -156,13 +151,13 @@ impl Chunk {
         Ok((&body[..at], Some(&body[at..])))
     }
 
-    /// Appends length and bytes, to be read by [`Chunk::take`].
+    /// Appends the chunk with a length prefix, for [`Chunk::take`] to read.
     pub fn write(&self, buf: &mut Vec<u8>) {
         push_varint(buf, self.0.len() as u64);
         buf.extend_from_slice(&self.0);
     }
 
-    /// Splits a chunk off that [`Chunk::write`] wrote.
+    /// Consumes a chunk written by [`Chunk::write`] from the front of `data`.
     pub fn take(data: &mut &[u8]) -> Result<Self, Error> {
         let len = take_varint(data)?;
         let whole = usize::try_from(len).ok().and_then(|len| data.split_at_checked(len));

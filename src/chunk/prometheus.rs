@@ -1,48 +1,44 @@
-//! Chunks as Prometheus stores and reads them, for clients of remote read: written here, never read.
+//! Encodes chunks in the Prometheus TSDB format for remote read clients. There is no decoder.
 //!
-//! *Invariants:* a chunk holds at most [`SAMPLES`] samples of one kind. A reader takes every histogram of a chunk but the
-//! first as "no reset since the one before", so a chunk ends where that is not known. All histograms are packed with float
-//! counts, which hold what integer ones hold.
+//! *Invariants:*
+//! - A chunk holds at most [`MAX_SAMPLES`] samples of one kind.
+//! - Readers assume that no counter reset occurs within a histogram chunk, so a chunk is cut wherever one is possible.
+//! - All histograms are encoded with float counts, which also represent integer counts.
 //!
-//! *Not here:* our own packing (`float`, `histogram`), the messages around chunks (`query::read`).
+//! *Not here:* Metrolith's own encodings (`float`, `histogram`), remote read messages (`query::read`).
 //!
 //! Source: Prometheus `tsdb/docs/format/chunks.md`.
 
 use super::bits::{Free, push_bits};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Most samples of a chunk, as Prometheus cuts them.
+/// The number of samples at which Prometheus cuts a chunk.
 pub const SAMPLES: u16 = 120;
 
-/// Largest and smallest exponent of a zero threshold that fits into a byte (of a fraction in `[0.5, 1)`).
+/// Exponents (for a mantissa in `[0.5, 1)`) of the zero thresholds that can be encoded in one byte.
 const THRESHOLD_EXPONENTS: std::ops::RangeInclusive<i32> = -242..=11;
-/// Largest custom bound that is stored as thousandths.
+/// The largest custom bound that is encoded as an integer, in thousandths.
 const MOST_THOUSANDTHS: f64 = 33_554_430.0;
 
-/// How a chunk is packed; the number on the wire.
+/// The encoding of a chunk. The discriminant is the wire value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Encoding {
-    /// Floats.
+    /// The encoding for float samples.
     Xor = 1,
     /// Histograms with float counts.
     FloatHistogram = 3,
 }
 
-/// A finished chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PrometheusChunk {
-    /// First timestamp.
     pub min_t: i64,
-    /// Last timestamp.
     pub max_t: i64,
-    /// How it is packed.
     pub encoding: Encoding,
-    /// Its bytes.
     pub bytes: Vec<u8>,
 }
 
-/// Packs the samples of one series, in order of time.
+/// Encodes the samples of one series, which must arrive in time order.
 #[derive(Debug, Default)]
 pub struct PrometheusChunks {
     open: Option<Open>,
@@ -64,7 +60,7 @@ enum OpenKind {
     Histograms(Box<Layout>),
 }
 
-/// What all histograms of a chunk share, and their last values: count, zero count, sum, buckets.
+/// The layout shared by all histograms of a chunk, and the XOR state of count, zero count, sum and each bucket.
 #[derive(Debug)]
 struct Layout {
     of: Histogram,
@@ -72,7 +68,7 @@ struct Layout {
 }
 
 impl PrometheusChunks {
-    /// Adds a float; returns the chunk before it if that is finished.
+    /// Appends a float. Returns the previous chunk if this sample starts a new one.
     pub fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < SAMPLES
@@ -95,7 +91,7 @@ impl PrometheusChunks {
         done
     }
 
-    /// Adds a histogram; returns the chunk before it if that is finished.
+    /// Appends a histogram. Returns the previous chunk if this sample starts a new one.
     pub fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < SAMPLES
@@ -116,7 +112,7 @@ impl PrometheusChunks {
         done
     }
 
-    /// The last chunk.
+    /// Finishes and returns the open chunk, if any.
     pub fn finish(&mut self) -> Option<PrometheusChunk> {
         let mut open = self.open.take()?;
         open.out.buf[..2].copy_from_slice(&open.samples.to_be_bytes());
@@ -179,11 +175,11 @@ impl Layout {
     }
 }
 
-/// The last of a run of floats, of which each is stored as the bits that changed.
+/// Encodes each float of a sequence as the XOR with its predecessor.
 #[derive(Debug, Clone, Copy)]
 struct Xor {
     bits: u64,
-    /// Zeros on both sides of the window that is in use, where there is one.
+    /// Leading and trailing zeros of the current XOR window, if any.
     window: Option<(u32, u32)>,
 }
 
@@ -211,13 +207,13 @@ impl Xor {
         let width = 64 - leading - trailing;
         out.bits(0b11, 2);
         out.bits(u64::from(leading), 5);
-        // 64 does not fit and is written as 0, which does not occur.
+        // A width of 64 does not fit in 6 bits and is written as 0, which is never a real width.
         out.bits(u64::from(width % 64), 6);
         out.bits(changed >> trailing, width);
     }
 }
 
-/// Whether a signed number fits into `n` bits as Prometheus counts: the highest value is positive.
+/// Whether `v` fits in `n` bits in the Prometheus encoding, whose range is `-(2ⁿ⁻¹ - 1)..=2ⁿ⁻¹`.
 fn fits(v: i64, n: u32) -> bool {
     let half = 1i64 << (n - 1);
     (1 - half..=half).contains(&v)
@@ -252,7 +248,7 @@ impl Bits {
         self.bits(v, 8);
     }
 
-    /// Change of the distance of timestamps in a chunk of floats.
+    /// Writes a timestamp delta-of-delta of a float chunk.
     fn dod(&mut self, v: i64) {
         if v == 0 {
             return self.bits(0, 1);
@@ -267,7 +263,7 @@ impl Bits {
         self.bits(v as u64, 64);
     }
 
-    /// A signed number of a histogram chunk.
+    /// Writes a signed number of a histogram chunk.
     fn varbit(&mut self, v: i64) {
         match VARBIT.iter().position(|n| if *n == 0 { v == 0 } else { fits(v, *n) }) {
             Some(class) => self.class(class, v as u64),
@@ -275,13 +271,13 @@ impl Bits {
         }
     }
 
-    /// An unsigned number of a histogram chunk.
+    /// Writes an unsigned number of a histogram chunk.
     fn varbit_unsigned(&mut self, v: u64) {
         let class = VARBIT.iter().position(|n| v.checked_shr(*n) == Some(0)).unwrap_or(VARBIT.len());
         self.class(class, v);
     }
 
-    /// As many ones as the number of the class, a zero, and the bits of the value; the last class needs no zero.
+    /// Writes `class` in unary, then the value. The last class has no terminating zero bit.
     fn class(&mut self, class: usize, v: u64) {
         match VARBIT.get(class) {
             Some(0) => self.bits(0, 1),
@@ -304,10 +300,10 @@ impl Bits {
         }
     }
 
-    /// Powers of two, which nearly all thresholds are, take a byte.
+    /// Writes a zero threshold. Nearly all thresholds are powers of two, which need only one byte.
     fn zero_threshold(&mut self, threshold: f64) {
         const FRACTION: u64 = (1 << 52) - 1;
-        // The exponent over a fraction in [0.5, 1).
+        // The exponent for a mantissa in [0.5, 1).
         let exponent = (threshold.to_bits() >> 52) as i32 - 1022;
         if threshold == 0.0 {
             self.bits(0, 8);
@@ -319,7 +315,7 @@ impl Bits {
         }
     }
 
-    /// Bounds that are whole thousandths are stored as such.
+    /// Writes a custom bound, as an integer number of thousandths if possible.
     fn custom_bound(&mut self, bound: f64) {
         let thousandths = (bound * 1000.0).round();
         if (0.0..=MOST_THOUSANDTHS).contains(&thousandths) && thousandths / 1000.0 == bound {
@@ -330,7 +326,7 @@ impl Bits {
     }
 }
 
-/// Bits of a number in each class.
+/// Bit width of each varbit class.
 const VARBIT: [u32; 8] = [0, 3, 6, 9, 12, 18, 25, 56];
 
 #[cfg(test)]

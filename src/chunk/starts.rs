@@ -1,6 +1,6 @@
-//! Start (created) timestamps of the samples of a chunk, as runs: a counter keeps one for its whole life.
+//! Start (created) timestamps of a chunk, run-length encoded because a counter keeps the same one for its lifetime.
 //!
-//! *Invariants:* empty as long as every sample has none; else the runs cover every sample so far.
+//! *Invariants:* there are no runs until a sample has a start timestamp. From then on, the runs cover every sample.
 //!
 //! *Not here:* the samples (`float`, `histogram`).
 
@@ -8,25 +8,24 @@ use super::Error;
 use super::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
 use crate::model::Columns;
 
-/// Start timestamps of one open chunk, run by run.
+/// The run-length encoded start timestamps of an open chunk.
 #[derive(Debug, Clone, Default)]
 pub struct StartRuns {
-    /// `(samples, start timestamp in milliseconds)`; 0 is none.
+    /// `(sample count, start timestamp in milliseconds)`; a timestamp of 0 means none.
     runs: Vec<(u32, i64)>,
 }
 
 impl StartRuns {
-    /// Whether no sample has one.
+    /// Whether no sample has a start timestamp.
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Forgets all.
     pub fn clear(&mut self) {
         self.runs.clear();
     }
 
-    /// Notes the start timestamp (0: none) of the sample after the `before` samples of the chunk so far.
+    /// Records the start timestamp (0 for none) of the next sample, which is at `index` in the chunk.
     pub fn push(&mut self, before: usize, start: i64) {
         if self.runs.is_empty() {
             if start == 0 {
@@ -47,12 +46,11 @@ impl StartRuns {
         self.runs.last().map_or(0, |(_, start)| *start)
     }
 
-    /// Heap bytes held.
     pub fn heap_bytes(&self) -> usize {
         self.runs.capacity() * size_of::<(u32, i64)>()
     }
 
-    /// Appends the section.
+    /// Appends the encoded runs to `buf`.
     pub(super) fn write(&self, buf: &mut Vec<u8>) {
         let mut last = 0i64;
         for (n, start) in &self.runs {
@@ -62,7 +60,7 @@ impl StartRuns {
         }
     }
 
-    /// Reads a section for the samples of `out` from `from` on.
+    /// Decodes the start timestamps for the samples of `out`, beginning at index `from`.
     pub(super) fn read_into(mut section: &[u8], from: usize, out: &mut Columns) -> Result<(), Error> {
         out.starts.resize(from, 0);
         let mut last = 0i64;

@@ -1,4 +1,4 @@
-//! Round trips, hint rules and hostile bytes.
+//! Tests of round trips, counter reset hints and corrupt input.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ fn unpack(chunk: &Chunk) -> Columns {
     out
 }
 
-/// Value shapes of the field: constants, counters, decimals, gauges, odd bits.
+/// Generates realistic values (constants, counters, decimals, gauges) and unusual bit patterns.
 fn value() -> impl Strategy<Value = f64> {
     prop_oneof![
         3 => Just(0.0),
@@ -194,10 +194,10 @@ fn histogram_chunks_are_cut_where_the_hints_would_lie() {
     let base = simple(&[1, 2, 3]);
     let mut encoder = HistogramEncoder::default();
     encoder.push(0, Arc::new(base.clone()));
-    assert!(encoder.accepts(&simple(&[1, 2, 3, 1])), "new buckets stay");
-    assert!(!encoder.accepts(&simple(&[2, 1, 9])), "a bucket fell");
+    assert!(encoder.accepts(&simple(&[1, 2, 3, 1])), "new buckets do not cut the chunk");
+    assert!(!encoder.accepts(&simple(&[2, 1, 9])), "a bucket decreased");
     assert!(!encoder.accepts(&simple(&[1, 9])), "a bucket vanished");
-    assert!(!encoder.accepts(&Histogram { reset_hint: ResetHint::Reset, ..base.clone() }), "told so");
+    assert!(!encoder.accepts(&Histogram { reset_hint: ResetHint::Reset, ..base.clone() }), "explicit reset");
     assert!(!encoder.accepts(&Histogram { reset_hint: ResetHint::Gauge, ..base.clone() }), "counter to gauge");
     assert!(!encoder.accepts(&Histogram { schema: 2, ..base.clone() }), "schema");
     assert!(!encoder.accepts(&Histogram { zero_threshold: 0.5, ..base.clone() }), "zero threshold");

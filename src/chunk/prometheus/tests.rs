@@ -1,4 +1,4 @@
-//! Chunks read back by a reader written after the specification, and the bytes of some.
+//! Tests the Prometheus encoder against an independent decoder and known byte sequences.
 
 use super::*;
 use crate::chunk::bits::BitReader;
@@ -9,7 +9,7 @@ fn chunk_of(samples: &[(i64, f64)]) -> Vec<u8> {
     chunks.finish().unwrap().bytes
 }
 
-/// Reads as the specification says, written apart from the encoder.
+/// A decoder written from the specification, independently of the encoder.
 struct Reader<'a>(BitReader<'a>);
 
 impl Reader<'_> {
@@ -25,7 +25,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A signed number whose width is told by the ones before it.
+    /// Reads a signed number whose width is selected by a unary prefix.
     fn signed(&mut self, widths: &[u32]) -> i64 {
         let (bits, width) = self.prefixed(widths);
         if width < 64 && width > 0 && bits > 1 << (width - 1) { bits as i64 - (1i64 << width) } else { bits as i64 }
@@ -236,7 +236,7 @@ fn numbers_of_histogram_chunks_take_their_classes() {
     for (v, width) in [(0, 1), (7, 5), (8, 9), (u64::MAX, 72)] {
         assert_eq!(bits_of(&|b| b.varbit_unsigned(v)).0, width, "{v}");
     }
-    // 2^-128, the usual one, 1, 0, and one that is no power of two.
+    // The default threshold (2^-128), 1, 0, and a value that is not a power of two.
     for (threshold, first, width) in [(2f64.powi(-128), 116, 8), (1.0, 244, 8), (0.0, 0, 8), (0.3, 255, 72)] {
         assert_eq!(bits_of(&|b| b.zero_threshold(threshold)), (width, first), "{threshold}");
     }
