@@ -1,10 +1,22 @@
-//! The compactor: finds ripe periods, merges their blocks, commits the outcome.
+//! The compactor: finds eligible periods, merges their blocks and commits the result.
 //!
-//! *Invariants:* all nodes compact, each table is worked on by one at a time, which holds its lease. Should two do so after
-//! all, one commits: commits are numbered, the number is taken before the plan is made, and meta decides each number once.
-//! Files are committed only when all are uploaded, under names that say what is in them: nobody overwrites another's.
+//! *Terms:*
+//! - *pass*: one round of retention and compaction over all tenants.
+//! - *quarantined*: an unreadable block that is excluded from planning.
 //!
-//! *Not here:* what is ripe (`plan`), how series are merged (`merge`).
+//! *Flow:* for each table with pending work:
+//! 1. Acquire the table's lease and remove expired blocks.
+//! 2. Read the next sequence number and plan the oldest job.
+//! 3. Merge, upload and commit. Repeat from step 2 until no job remains.
+//!
+//! *Invariants:*
+//! - All nodes compact, but only the lease holder works on a given table.
+//! - If two nodes do compact the same table, only one commits: the sequence number is read before planning, and meta
+//!   accepts each number once.
+//! - Files are committed only after all are uploaded. Their names depend on their content, so nodes cannot overwrite
+//!   each other's data.
+//!
+//! *Not here:* choosing periods (`plan`), merging series (`merge`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,26 +42,25 @@ use crate::store::catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 use crate::store::layout::{self, DataFile, TableDir};
 use crate::store::{Bucket, catalog};
 
-/// How often a node tries to note the time for the first time.
+/// Retry interval for recording the cluster's time in meta for the first time.
 const FIRST_NOTE_INTERVAL: Duration = Duration::from_secs(1);
-/// Blocks opened at a time.
+/// The number of blocks opened concurrently.
 const IN_FLIGHT: usize = 8;
 
-/// Settings of compaction.
 #[derive(Debug, Clone, Copy)]
 pub struct CompactOptions {
-    /// How often tables are looked at.
+    /// The time between passes.
     pub interval: Duration,
-    /// How long no block of a day must have been written before it is compacted.
+    /// A period is compacted only after it has received no new block for this long.
     pub quiet: Duration,
-    /// How late samples may come, milliseconds.
+    /// The out-of-order window: how late samples may arrive.
     pub out_of_order_ms: i64,
 }
 
-/// What a pass did.
+/// Statistics of one compaction pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
 pub struct Compacted {
-    /// Periods of tenants.
+    /// Periods compacted, summed over all tenants.
     pub periods: u64,
     /// Blocks that were merged.
     pub blocks: u64,
@@ -57,59 +68,53 @@ pub struct Compacted {
     pub expired: u64,
     /// Compactions that failed; the log has the reasons.
     pub failed: u64,
-    /// Tables that were left out: another node is at work on them.
+    /// Tables skipped because another node holds their lease.
     pub elsewhere: u64,
 }
 
 /// Merges the blocks of finished periods.
 pub struct Compactor {
-    /// This node.
     pub me: NodeId,
-    /// Says how long samples are kept.
+    /// Provides each tenant's retention.
     pub config: LiveConfig,
-    /// Meta's group, which decides commits.
+    /// Proposes commits to meta.
     pub meta: meta::Client,
-    /// What meta has decided.
+    /// The local view of meta's state.
     pub views: Views,
-    /// Which node works on which table.
+    /// Grants exclusive access to a table.
     pub leases: Arc<Leases>,
-    /// Catalogs.
     pub tables: Arc<Tables>,
-    /// Where blocks are.
     pub bucket: Bucket,
     /// Columns of the tables.
     pub schema: TableSchema,
-    /// Wall clock.
     pub clock: Arc<dyn Clock>,
-    /// Settings.
     pub options: CompactOptions,
-    /// Figures.
     pub metrics: Metrics,
-    /// One pass at a time.
+    /// Held during a pass, so that passes do not overlap.
     pub pass: tokio::sync::Mutex<()>,
-    /// Blocks that could not be read: missing ones are left alone for a pass, others until the node starts again.
+    /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
-    /// Since when another node has another retention for a tenant.
+    /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
     pub disputes: Mutex<BTreeMap<TenantId, Duration>>,
 }
 
 impl Compactor {
-    /// Looks every interval; ends when dropped.
+    /// Runs a pass every interval, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
             let mut left = self.options.interval;
-            // A new cluster notes the time before it has data that a wrong clock could cost.
+            // A new cluster records the time early, before it has data that a wrong clock could expire.
             while self.views.current().time.is_none() && left > FIRST_NOTE_INTERVAL {
                 tokio::time::sleep(FIRST_NOTE_INTERVAL).await;
                 left -= FIRST_NOTE_INTERVAL;
                 if let Err(e) = self.expiry_time().await {
-                    tracing::debug!(error = %e, "the time is not noted yet");
+                    tracing::debug!(error = %e, "cannot record the time in meta yet");
                 }
             }
             tokio::time::sleep(left).await;
             let (now, quiet) = (self.clock.now_ms(), self.options.quiet.as_millis() as i64);
             let ripe = Ripe {
-                // A window takes late samples for a while, is flushed then, and its block was just written.
+                // Allow for the out-of-order window, the flush after it, and the quiet time of the new block.
                 ended_by_ms: now - self.options.out_of_order_ms - quiet,
                 quiet_since_ms: now - quiet,
             };
@@ -117,14 +122,14 @@ impl Compactor {
         }
     }
 
-    /// Compacts every ripe period of every tenant; what fails is reported, and tried again by the next pass.
+    /// Compacts every eligible period of every tenant. Failures are logged, and retried in the next pass.
     pub async fn compact(&self, ripe: Ripe) -> Compacted {
         let _one = self.pass.lock().await;
-        // What was missing may have been away with its mount.
+        // Retry missing blocks: their mount may have been temporarily unavailable.
         self.quarantined.lock().retain(|_, kind| *kind == Kind::Corrupt);
         let mut done = Compacted::default();
         let now = self.expiry_time().await.unwrap_or_else(|e| {
-            tracing::warn!(error = %e, "nothing expires now: the bucket's time is unknown");
+            tracing::warn!(error = %e, "cannot read the bucket's time, skipping retention in this pass");
             None
         });
         let tenants: Vec<TenantId> = self.views.current().tables.keys().cloned().collect();
@@ -132,13 +137,14 @@ impl Compactor {
             if let Err(e) = self.compact_tenant(&tenant, ripe, now, &mut done).await {
                 done.failed += 1;
                 self.metrics.failures.inc();
-                tracing::warn!(%tenant, error = %e, "compaction failed, the next pass tries again");
+                tracing::warn!(%tenant, error = %e, "compaction failed, retrying in the next pass");
             }
         }
         done
     }
 
-    /// Removes the blocks of a tenant that are over at the time `now`, and compacts every ripe period, unless another node does.
+    /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. Skips the table if
+    /// another node holds its lease.
     async fn compact_tenant(
         &self,
         tenant: &TenantId,
@@ -166,7 +172,7 @@ impl Compactor {
                 Err(CompactError::Block { block, source })
                     if matches!(source.kind(), Kind::Corrupt | Kind::NotFound) =>
                 {
-                    let what = "block cannot be read and is left as it is: compare it with a backup";
+                    let what = "block cannot be read and is excluded from compaction: compare it with a backup";
                     tracing::error!(%tenant, %block, error = %source, "{what}");
                     let mut quarantined = self.quarantined.lock();
                     quarantined.insert(block, source.kind());
@@ -177,7 +183,7 @@ impl Compactor {
         }
     }
 
-    /// The table of a tenant, as far as this node knows it, and the number of its next compaction.
+    /// Returns a tenant's table according to the local view of meta, and the next compaction sequence number.
     pub(super) async fn table(&self, tenant: &TenantId) -> Result<Option<(Arc<TableSnapshot>, u64)>, CompactError> {
         let state = self.views.current();
         let Some(table) = state.tables.get(tenant) else { return Ok(None) };
@@ -186,7 +192,7 @@ impl Compactor {
         Ok(Some((snapshot, sequence)))
     }
 
-    /// The oldest ripe period of a tenant, as far as this node knows its table, and the number of its compaction.
+    /// Returns a tenant's oldest job according to the local view of meta, with its table and sequence number.
     async fn next_job(
         &self,
         tenant: &TenantId,
@@ -199,7 +205,7 @@ impl Compactor {
         Ok(job.map(|job| (job, snapshot, sequence)))
     }
 
-    /// Compacts the oldest ripe period of a tenant; how many blocks it had.
+    /// Compacts a tenant's oldest eligible period, if any. Returns the number of input blocks.
     async fn compact_period(&self, tenant: &TenantId, ripe: Ripe, lease: &Held) -> Result<Option<usize>, CompactError> {
         self.meta.barrier().await?;
         let Some((job, snapshot, sequence)) = self.next_job(tenant, ripe).await? else { return Ok(None) };
@@ -255,14 +261,14 @@ impl Compactor {
             Ok(Answer::Committed(_)) => Ok(()),
             Ok(Answer::Refused(refusal)) => Err(refusal.into()),
             Ok(Answer::Done | Answer::Joined { .. } | Answer::Leased(_)) => {
-                Err(CompactError::Refused("answered without versions".into()))
+                Err(CompactError::Refused("meta's reply contains no table versions".into()))
             }
             Err(e) => Err(CompactError::Refused(e.to_string())),
         }
     }
 }
 
-/// What the names of the new blocks are made of.
+/// The period and sequence number that identify the output blocks.
 #[derive(Debug, Clone, Copy)]
 struct Naming {
     start: i64,
@@ -270,7 +276,7 @@ struct Naming {
     sequence: u64,
 }
 
-/// Merges, and uploads what it makes.
+/// Merges the input blocks and uploads the output.
 struct Rewrite {
     dir: TableDir,
     naming: Naming,
@@ -279,7 +285,7 @@ struct Rewrite {
 }
 
 impl Rewrite {
-    /// A period with very many samples becomes several blocks; each leaves the memory before the next one begins.
+    /// Splits a large period into several blocks. Each is uploaded and freed before the next one starts.
     async fn run(&self, inputs: Vec<Input>) -> Result<Vec<AddFile>, CompactError> {
         let mut merge = Merge::new(inputs).await?;
         let (mut adds, mut open, mut samples, mut parts) = (Vec::new(), None, 0, 0);
@@ -340,7 +346,8 @@ impl Rewrite {
     }
 }
 
-/// The files of blocks that leave the table; whether their samples do, too.
+/// Builds the remove actions for all files of `blocks`. `data_change` is true if their samples are deleted rather than
+/// rewritten.
 pub(super) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_change: bool) -> Vec<RemoveFile> {
     let files = blocks.iter().flat_map(|block| {
         block.files.iter().map(|file| RemoveFile {
@@ -350,6 +357,6 @@ pub(super) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_chan
         })
     });
     let removes: Vec<RemoveFile> = files.collect();
-    assert!(removes.iter().all(|r| snapshot.has_file(&r.file.relative())), "BUG: a block's file has another name");
+    assert!(removes.iter().all(|r| snapshot.has_file(&r.file.relative())), "BUG: file to remove is not listed");
     removes
 }

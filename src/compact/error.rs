@@ -1,8 +1,8 @@
-//! Why a compaction did not happen.
+//! Compaction errors.
 //!
-//! *Invariants:* whatever happened, the table is as it was before or as it was to become.
+//! *Invariants:* after any error, the commit is either fully applied to the table or not at all.
 //!
-//! *Not here:* what is done about it (`compactor`).
+//! *Not here:* error handling (`compactor`).
 
 use crate::block;
 use crate::error::{HasKind, Kind};
@@ -10,36 +10,31 @@ use crate::model::BlockName;
 use crate::raft::RaftError;
 use crate::{meta, store};
 
-/// Why a compaction did not happen.
 #[derive(Debug, thiserror::Error)]
 pub enum CompactError {
-    /// A block cannot be read: it is left out from now on.
+    /// An input block cannot be read. It is quarantined if it is corrupt or missing.
     #[error("block {block}: {source}")]
     Block {
-        /// Which.
         block: BlockName,
-        /// Why.
         source: block::Error,
     },
     /// The new block cannot be written.
     #[error("write the compacted block: {0}")]
     Write(block::Error),
-    /// The bucket failed.
     #[error("{0}")]
     Store(#[from] store::Error),
-    /// Meta's group did not take the commit.
+    /// A proposal to meta, or a read barrier, failed.
     #[error("{0}")]
     Raft(#[from] RaftError),
     /// Meta refused the commit.
-    #[error("the commit of the compaction was refused: {0}")]
+    #[error("meta refused the compaction commit: {0}")]
     Refused(String),
-    /// Meta did not say whether this node may.
+    /// The request for the table's lease failed.
     #[error("{0}")]
     Lease(crate::error::Error),
-    /// Another compaction of the table was decided first, or may be.
-    #[error("another node compacts the table")]
+    /// Another compaction of the table committed first, or this node lost the lease.
+    #[error("another node is compacting the table")]
     Overtaken,
-    /// The node stops.
     #[error("the node is stopping")]
     Stopping,
 }

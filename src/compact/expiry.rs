@@ -1,10 +1,12 @@
-//! Retention: blocks whose newest sample is older than their tenant's retention leave the table.
+//! Retention: removes blocks whose newest sample is older than their tenant's retention.
 //!
-//! *Invariants:* nothing expires on the word of one clock or of one configuration file. The time is the lower of the cluster's and the
-//! bucket's, and must have run evenly for a while (`meta::NotedTime`); every other node that answers must have the same retention. No
-//! block is read or rewritten: its samples stay until the last of them is old enough.
+//! *Invariants:*
+//! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, which
+//!   must not have jumped recently (`meta::NotedTime`).
+//! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
+//! - No block is read or rewritten, so all its samples remain until the newest has expired.
 //!
-//! *Not here:* how long blocks are (`plan`), removing files (`store::gc`), refusing old samples (`ingest::admit`).
+//! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::admit`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +21,9 @@ use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
 use crate::store::layout;
 
-/// How long another node may take to say what its retention is.
+/// Timeout for requesting a tenant's retention from a peer.
 const ANSWER: Duration = Duration::from_secs(5);
-/// For how long nodes may have different retentions before that is said: they are reloaded one after the other.
+/// How long a retention mismatch may last before it is logged. Nodes reload their configuration one at a time.
 const RELOADED_WITHIN: Duration = Duration::from_secs(3600);
 
 /// The blocks whose newest sample is older than `before_ms`.
@@ -30,14 +32,15 @@ pub fn expired(table: &TableSnapshot, before_ms: i64) -> Vec<Arc<Block>> {
 }
 
 impl Compactor {
-    /// The time that samples expire by; `None` while there is none to go by, or nothing to expire.
+    /// Returns the current time for expiry, and records it in meta when due. Returns `None` if the time cannot be
+    /// trusted or is not needed.
     pub(super) async fn expiry_time(&self) -> Result<Option<i64>, CompactError> {
         let state = self.views.current();
         if state.protocol_level() < protocol::RETENTION || !self.clock.is_compared() {
             return Ok(None);
         }
         let is_due = |now| state.time.is_none_or(|time| time.is_due(now));
-        // It is noted in clusters that keep everything, too: they may be given a retention at any time.
+        // Clusters without a retention also record the time, because one may be configured later.
         if !is_due(self.clock.now_ms()) && !self.config.has_retention() {
             return Ok(None);
         }
@@ -50,33 +53,33 @@ impl Compactor {
 
     async fn note_time(&self, before: Option<NotedTime>, now: i64) {
         if let Err(e) = self.meta.propose(Command::NoteTime(now)).await {
-            return tracing::debug!(error = %e, "the time is not noted");
+            return tracing::debug!(error = %e, "cannot record the time in meta");
         }
         let jumped = |time: Option<NotedTime>| time.and_then(|time| time.jumped_ms);
         let time = self.views.current().time;
         if self.config.has_retention() && jumped(time) != jumped(before) {
             match before {
                 Some(NotedTime { last_ms, .. }) => {
-                    let what = "the clock has jumped: no samples expire for 24 hours, check it";
+                    let what = "the clock has jumped: retention is paused for 24 hours, check the clock";
                     tracing::warn!(from_ms = last_ms, to_ms = now, "{what}");
                 }
-                None => tracing::warn!(now_ms = now, "samples expire from 24 hours on: check the clock until then"),
+                None => tracing::warn!(now_ms = now, "retention starts in 24 hours: check the clock before then"),
             }
         }
     }
 
-    /// From when on samples of a tenant are kept at `now`; `None`: all are.
+    /// The oldest timestamp that a tenant retains at `now`. `None` means that all samples are kept.
     pub(super) fn kept_from(&self, tenant: &TenantId, now: Option<i64>) -> Option<i64> {
         Some(now?.saturating_sub(self.config.limits_of(tenant).retention_ms()?))
     }
 
-    /// Whether a tenant has blocks that are over.
+    /// Whether a tenant has expired blocks.
     pub(super) async fn has_expired(&self, tenant: &TenantId, now: Option<i64>) -> Result<bool, CompactError> {
         let Some(kept_from) = self.kept_from(tenant, now) else { return Ok(false) };
         Ok(self.table(tenant).await?.is_some_and(|(table, _)| !expired(&table, kept_from).is_empty()))
     }
 
-    /// Takes the blocks of a tenant that are over out of its table, which this node has leased; how many.
+    /// Removes expired blocks from a tenant's table, under its lease. Returns the number removed.
     pub(super) async fn expire(&self, tenant: &TenantId, now: Option<i64>, lease: &Held) -> Result<u64, CompactError> {
         let Some(kept_from) = self.kept_from(tenant, now) else { return Ok(0) };
         self.meta.barrier().await?;
@@ -92,17 +95,17 @@ impl Compactor {
         self.commit(tenant, app, sequence, self.clock.now_ms(), &[], &removes).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);
-        tracing::info!(%tenant, blocks = blocks.len(), bytes, before_ms = kept_from, "blocks older than the retention are removed");
+        tracing::info!(%tenant, blocks = blocks.len(), bytes, before_ms = kept_from, "removed expired blocks");
         Ok(blocks.len() as u64)
     }
 
-    /// Whether all nodes that answer keep the samples of a tenant for as long as this one.
+    /// Whether all reachable nodes have the same retention for a tenant as this node.
     async fn is_agreed(&self, tenant: &TenantId) -> bool {
         let mine = self.config.limits_of(tenant).retention_ms();
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
         let asked = others.into_iter().map(|node| async move {
             let said = self.meta.peers.retention_of(node, tenant, ANSWER).await;
-            // A node that does not answer takes nothing away either.
+            // Ignore unreachable nodes, which do not remove blocks either.
             said.ok().filter(|said| *said != mine).map(|said| (node, said))
         });
         let other = join_all(asked).await.into_iter().flatten().next();
@@ -115,8 +118,8 @@ impl Compactor {
         if now.saturating_sub(*since) >= RELOADED_WITHIN {
             *since = now;
             let (mine, theirs) = (Limits::shown_retention(mine), Limits::shown_retention(theirs));
-            let hint = "nothing of the tenant is removed: give all nodes the same limits.retention and reload them";
-            tracing::warn!(%tenant, node = node.0, mine, theirs, hint, "another node has another retention");
+            let hint = "the tenant's blocks do not expire: set the same limits.retention on all nodes and reload them";
+            tracing::warn!(%tenant, node = node.0, mine, theirs, hint, "retention differs between nodes");
         }
         false
     }

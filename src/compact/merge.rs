@@ -1,8 +1,9 @@
-//! Several blocks as one stream of series.
+//! Merges several blocks into one stream of series.
 //!
-//! *Invariants:* series come in block order, each once, with its samples in order of time; of two samples at one time the
-//! one committed first stays, as queries see it. Of each block some thousand series are packed in memory and some dozen
-//! decoded, whatever its size.
+//! *Invariants:*
+//! - Each series is returned once, in block order, with its samples in time order.
+//! - For duplicate timestamps the sample committed first wins, as in queries.
+//! - Regardless of a block's size, only a few thousand of its series are in memory packed, and a few dozen decoded.
 //!
 //! *Not here:* writing (`compactor`).
 
@@ -13,33 +14,30 @@ use super::CompactError;
 use crate::block::{BlockReader, PackedSeries, order};
 use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, Matcher, ResetHint, TimeRange};
 
-/// Series of a block fetched at a time: a row group's.
+/// The number of series fetched from a block at a time: one row group.
 const SERIES_AT_ONCE: usize = 4096;
 
 /// A block to be merged.
 pub struct Input {
-    /// Its name, for errors.
+    /// Identifies the block in errors.
     pub name: BlockName,
-    /// Epoch and sequence of its commit: the lowest wins a clash.
+    /// Epoch and sequence number of the block's commit. The lowest rank wins for duplicate timestamps.
     pub rank: (u64, u64),
-    /// The block.
     pub reader: BlockReader,
 }
 
-/// A series of all inputs together.
+/// One series, merged from all inputs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merged {
-    /// Its labels.
     pub labels: Labels,
     /// Hash of tenant and labels.
     pub hash: u64,
-    /// Its samples.
     pub samples: Columns,
-    /// Its exemplars, in order of time.
+    /// Exemplars in time order.
     pub exemplars: Vec<Exemplar>,
 }
 
-/// The series of several blocks.
+/// A k-way merge over the series of several blocks.
 pub struct Merge {
     inputs: Vec<Source>,
     /// The next series of each input that has one.
@@ -49,7 +47,7 @@ pub struct Merge {
 struct Source {
     input: Input,
     ready: std::vec::IntoIter<PackedSeries>,
-    /// First series that is not fetched.
+    /// Index of the first series not yet fetched.
     at: usize,
     exemplars: HashMap<Labels, Vec<Exemplar>>,
 }
@@ -60,7 +58,6 @@ struct Next {
 }
 
 impl Merge {
-    /// The series of `inputs`.
     pub async fn new(inputs: Vec<Input>) -> Result<Self, CompactError> {
         let mut merge = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
         for (i, input) in inputs.into_iter().enumerate() {
@@ -102,7 +99,7 @@ impl Merge {
         Ok(None)
     }
 
-    /// Puts the next series of an input among those that wait.
+    /// Pushes the next series of an input onto the heap, fetching a batch if necessary.
     async fn advance(&mut self, input: usize) -> Result<(), CompactError> {
         let source = &mut self.inputs[input];
         let all = source.input.reader.series_count();
@@ -126,7 +123,7 @@ impl Input {
     }
 }
 
-/// The samples of one series from several blocks.
+/// Merges the samples of one series from several blocks, each given with its rank.
 pub(super) fn together(mut pieces: Vec<((u64, u64), Columns)>) -> Columns {
     let bounds = |c: &Columns| (c.timestamps.first().copied(), c.timestamps.last().copied());
     pieces.sort_by_key(|(rank, c)| (bounds(c).0, *rank));
@@ -152,8 +149,8 @@ pub(super) fn together(mut pieces: Vec<((u64, u64), Columns)>) -> Columns {
     out
 }
 
-/// Appends sample `i` of a piece; `follows` says whether the sample before it there is the one before it here, without
-/// which "no reset since" means nothing.
+/// Appends sample `i` of `part`. `follows` is true if the sample has the same predecessor in `out` as in `part`;
+/// otherwise a `NotReset` hint becomes `Unknown`.
 fn push(out: &mut Columns, piece: &Columns, i: usize, follows: bool) {
     let t = piece.timestamps[i];
     match piece.histograms.binary_search_by_key(&(i as u32), |(at, _)| *at) {

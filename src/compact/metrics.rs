@@ -1,8 +1,8 @@
-//! Figures of compaction.
+//! Compaction metrics.
 //!
-//! *Invariants:* counted once the commit is decided.
+//! *Invariants:* a compaction is counted only after its commit succeeds.
 //!
-//! *Not here:* when it runs (`compactor`).
+//! *Not here:* scheduling (`compactor`).
 
 use std::time::Duration;
 
@@ -11,7 +11,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Handles of compaction's metrics.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     compactions: Counter,
@@ -22,9 +21,9 @@ pub struct Metrics {
     seconds: Histogram,
     /// Blocks that were older than their tenant's retention.
     pub(super) expired: Counter,
-    /// Compactions that failed; the next pass tries again.
+    /// Failed compactions, which the next pass retries.
     pub failures: Counter,
-    /// Blocks left out because they cannot be read.
+    /// Blocks excluded from compaction because they cannot be read.
     pub quarantined: Gauge,
 }
 
@@ -43,23 +42,23 @@ impl Metrics {
             quarantined: Gauge::default(),
         };
         let r = registry.sub_registry_with_prefix("compaction");
-        r.register("compactions", "Days of tenants compacted", m.compactions.clone());
-        r.register("blocks", "Blocks that were merged into others", m.blocks.clone());
+        r.register("compactions", "Compactions committed, each for one period of a tenant", m.compactions.clone());
+        r.register("blocks", "Input blocks merged", m.blocks.clone());
         r.register("samples", "Samples rewritten", m.samples.clone());
-        r.register_with_unit("read", "Size of the blocks merged", Unit::Bytes, m.bytes_in.clone());
-        r.register_with_unit("written", "Size of the blocks they became", Unit::Bytes, m.bytes_out.clone());
-        r.register_with_unit("duration", "Time to compact a day of a tenant", Unit::Seconds, m.seconds.clone());
+        r.register_with_unit("read", "Size of the input blocks", Unit::Bytes, m.bytes_in.clone());
+        r.register_with_unit("written", "Size of the output blocks", Unit::Bytes, m.bytes_out.clone());
+        r.register_with_unit("duration", "Time to compact one period of a tenant", Unit::Seconds, m.seconds.clone());
         r.register(
             "expired_blocks",
             "Blocks removed because their samples are older than the retention",
             m.expired.clone(),
         );
-        r.register("failures", "Compactions that failed and are tried again", m.failures.clone());
-        r.register("quarantined_blocks", "Blocks left out because they cannot be read", m.quarantined.clone());
+        r.register("failures", "Compactions that failed and will be retried", m.failures.clone());
+        r.register("quarantined_blocks", "Unreadable blocks excluded from compaction", m.quarantined.clone());
         m
     }
 
-    /// Counts a compaction that is decided.
+    /// Records a committed compaction.
     pub(super) fn compacted(&self, blocks: usize, samples: u64, bytes_in: u64, bytes_out: u64, took: Duration) {
         self.compactions.inc();
         self.blocks.inc_by(blocks as u64);

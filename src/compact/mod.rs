@@ -1,10 +1,21 @@
-//! Compaction: the many small blocks of a finished day, and of a finished third of one, become few large ones.
+//! Compaction and retention: merges the many small blocks of a finished period into a few large ones, and removes
+//! expired blocks.
 //!
-//! *Invariants:* a compaction is one commit that removes what it adds again, so a reader sees every sample once before,
-//! meanwhile and after. Nothing is compacted that can still change by ordinary means, and a block that cannot be read is
-//! left out and reported; the rest of its period proceeds.
+//! *Terms:*
+//! - *period*: an aligned span of 2 h, 8 h, a day, a week or four weeks.
+//! - *job*: the blocks of one period that are merged together.
 //!
-//! *Not here:* the catalog (`store`), what decides (`meta`), removal of the files left behind (`store::gc`).
+//! *Flow:*
+//! 1. `compactor` acquires a table's lease, and `expiry` removes its expired blocks.
+//! 2. `plan` selects a job, and `merge` streams its series.
+//! 3. `compactor` uploads the new blocks and commits them through meta.
+//!
+//! *Invariants:*
+//! - One commit replaces the inputs with the outputs, so a reader always sees every sample exactly once.
+//! - Scheduled passes compact a period only after ordinary writes can no longer change it.
+//! - An unreadable block is skipped and reported, and the rest of its period is still compacted.
+//!
+//! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
 
 pub mod compactor;
 pub mod error;

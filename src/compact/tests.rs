@@ -1,4 +1,4 @@
-//! Merging blocks: series of several blocks in one order, samples once, exemplars with them; which days are ripe.
+//! Tests of block merging (series order, duplicates, exemplars) and compaction planning.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ fn labels(metric: &str, i: usize) -> Labels {
     Labels::from_pairs([("__name__", metric), ("job", "j"), ("i", &i.to_string())])
 }
 
-/// A block of these series, read back from a store.
+/// Writes the series as a block to an in-memory store and opens it.
 async fn block(name: &str, rank: u64, mut series: Vec<(Labels, Columns, Vec<Exemplar>)>) -> Input {
     series.sort_by(|a, b| order::compare(&a.0, &b.0));
     let name = BlockName(name.into());
@@ -77,7 +77,7 @@ async fn series_of_all_blocks_come_once_and_in_block_order() {
             (labels("m", 7), floats(&[(9, 9.0)]), vec![]),
         ],
     );
-    // In whatever order the blocks are given.
+    // The order of the inputs does not matter.
     let found = all(vec![late.await, early.await]).await;
     let brief: Vec<_> = found.iter().map(|m| (m.labels.clone(), m.samples.clone(), m.exemplars.len())).collect();
     assert_eq!(
@@ -175,7 +175,7 @@ fn a_period_is_ripe_when_it_is_over_and_quiet_and_has_several_blocks() {
             .collect()
     };
     assert_eq!(periods(Ripe::ALWAYS, &[]), [(-DAY_MS, 2), (0, 2)]);
-    // The day is not over, its first third is.
+    // The day has not ended, but its first 8 h period has.
     assert_eq!(periods(Ripe { ended_by_ms: DAY_MS - 1, quiet_since_ms: 100 }, &[]), [(-DAY_MS, 2), (0, 2)]);
     assert_eq!(periods(Ripe { ended_by_ms: 8 * HOUR - 1, quiet_since_ms: 100 }, &[]), [(-DAY_MS, 2)]);
     assert_eq!(periods(Ripe { ended_by_ms: DAY_MS, quiet_since_ms: 69 }, &[]), [(-DAY_MS, 2)]);
@@ -224,8 +224,8 @@ fn of_very_many_blocks_those_that_were_committed_first_are_merged_first() {
         job.blocks.iter().map(|block| block.tags.sequence).collect::<Vec<_>>()
     };
     assert_eq!(job(&adds), (1..=256).collect::<Vec<_>>());
-    // The next rounds go on at once, though what the first one made is newer than the period may be. It is left alone until
-    // everything fits.
+    // Further rounds start immediately, although the first round's output is newer than `quiet_since_ms`. That block is
+    // skipped until all remaining blocks fit into one job.
     adds.retain(|add| add.tags.sequence > 256);
     let mut made = added(0, 1, 99);
     made.file.block = BlockName::of_compaction(0, 1, 0);
@@ -236,7 +236,7 @@ fn of_very_many_blocks_those_that_were_committed_first_are_merged_first() {
     assert_eq!(job(&adds), (746..=1000).chain([1]).collect::<Vec<_>>());
 }
 
-/// What a compaction made of the days from `first` to `last`.
+/// A compacted block that spans the days `first..=last`.
 fn of_days(first: i64, last: i64, sequence: u64, samples: u64) -> AddFile {
     let mut add = added(first * DAY_MS, sequence, 50);
     add.file.block = BlockName::of_compaction(first * DAY_MS, sequence, 0);
@@ -262,7 +262,7 @@ fn days_become_weeks_and_weeks_become_four_while_they_fit_into_a_block() {
     assert_eq!(found(&days(1000), 7 * DAY_MS - 1), [], "the week is not over");
     assert_eq!(found(&days(MAX_LONG_SAMPLES / 7 + 1), 7 * DAY_MS), [], "too much for one block");
 
-    // A day that is in pieces comes first.
+    // A day with several blocks is compacted before its week.
     let pieces = [&days(1000)[..], &[added(3 * DAY_MS, 20, 50)]].concat();
     assert_eq!(found(&pieces, 7 * DAY_MS), [(3, 1, 2)]);
 
