@@ -14,10 +14,7 @@ use crate::{meta, store};
 pub enum CompactError {
     /// An input block cannot be read. It is quarantined if it is corrupt or missing.
     #[error("block {block}: {source}")]
-    Block {
-        block: BlockName,
-        source: block::Error,
-    },
+    Block { block: BlockName, source: block::Error },
     /// The new block cannot be written.
     #[error("write the compacted block: {0}")]
     Write(block::Error),
