@@ -50,7 +50,7 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     }
     node.program.kill9();
     let whole = log(&data_dir, "check");
-    assert!(whole.status.success() && String::from_utf8_lossy(&whole.stdout).starts_with("the log is whole"));
+    assert!(whole.status.success() && String::from_utf8_lossy(&whole.stdout).starts_with("the log is intact"));
 
     let files = segments(&data_dir);
     assert!(files.len() > 2, "{files:?}");

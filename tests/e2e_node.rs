@@ -168,7 +168,7 @@ async fn a_second_cluster_gets_a_bucket_only_when_somebody_gives_it_away() {
         let refused = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &anywhere].concat());
         assert_eq!(refused.status.code(), Some(1));
         let said = text(&refused.stderr);
-        assert!(said.contains("is that of cluster") && said.contains("remove _metrolith/cluster"), "{said}");
+        assert!(said.contains("belongs to cluster") && said.contains("remove _metrolith/cluster"), "{said}");
     }
     // The rejected node can still join the first cluster.
     let joined = second.flag("join", &first.grpc()).start().await;

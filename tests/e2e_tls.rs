@@ -115,7 +115,7 @@ async fn a_certificate_of_another_authority_is_refused_on_both_sides() {
     let mut settings = Authority::new("theirs").give(&dir.path().join("theirs"), NODES, 2030);
     let theirs = open(&settings, 2025).await;
     let refused = speak(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
-    assert_eq!(refused, "the certificate is of no authority in ca_file");
+    assert_eq!(refused, "the certificate is not signed by a CA in ca_file");
     // Trusting both CAs does not make a node's own certificate trusted.
     let both = dir.path().join("both.pem");
     let authorities =

@@ -110,7 +110,7 @@ fn a_wrong_file_is_refused_with_what_is_wrong() {
         ("access: {a: {roles: [read]}}", "access.a: there is no user and no token of this name"),
         ("tls_server_config: {cert_file: c, key_file: k}", "tls_server_config.cert_file: "),
         ("tls_server_config: {cipher_suites: [A]}", "cipher_suites"),
-        ("http_server_config: {headers: {'a b': c}}", "\"a b\" is no header"),
+        ("http_server_config: {headers: {'a b': c}}", "\"a b\" is invalid"),
     ] {
         std::fs::write(&file, text).unwrap();
         let said = metrolith::api::http::WebConfig::open(&file.display().to_string()).err().unwrap().to_string();
