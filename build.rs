@@ -10,21 +10,21 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     prost_build::Config::new().compile_fds(descriptors)?;
     let descriptors = protox::compile(["metrolith/v1/peer.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
-    name_revision();
+    embed_revision();
     Ok(())
 }
 
 /// Embeds the Git revision in release builds. Other profiles omit it to avoid a rebuild after every commit.
-fn name_revision() {
+fn embed_revision() {
     println!("cargo:rerun-if-env-changed=METROLITH_REVISION");
-    let history = Path::new(".git/logs/HEAD");
+    let reflog = Path::new(".git/logs/HEAD");
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    if !is_release || std::env::var_os("METROLITH_REVISION").is_some() || !history.exists() {
+    if !is_release || std::env::var_os("METROLITH_REVISION").is_some() || !reflog.exists() {
         return;
     }
-    println!("cargo:rerun-if-changed={}", history.display());
-    let asked = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
-    if let Some(revision) = asked.ok().filter(|asked| asked.status.success()) {
+    println!("cargo:rerun-if-changed={}", reflog.display());
+    let output = Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
+    if let Some(revision) = output.ok().filter(|output| output.status.success()) {
         println!("cargo:rustc-env=METROLITH_REVISION={}", String::from_utf8_lossy(&revision.stdout).trim());
     }
 }

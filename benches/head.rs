@@ -122,9 +122,9 @@ fn entries(c: &mut Criterion) {
         let mut late = LateSamples::default();
         for (row, t) in times.iter().enumerate() {
             let sample = SampleRow { t: START + t, v: (t % 100) as f64, start: 0 };
-            black_box(head.take_float(id, &sample, i64::MAX, (row as u32, &mut late)));
+            black_box(head.append_float_row(id, &sample, i64::MAX, (row as u32, &mut late)));
         }
-        head.settle(&mut late);
+        head.apply_late(&mut late);
     };
     let ordered: Vec<i64> = (0..SAMPLES).map(|n| n * 100).collect();
     let mut shuffled = ordered.clone();

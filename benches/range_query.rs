@@ -20,7 +20,7 @@ use metrolith::promql::exec::helpers::Helpers;
 use metrolith::promql::exec::{Engine, Times};
 use metrolith::promql::source::{SampleCursor, SelectRequest, SelectedSeries, SeriesSet, Source};
 use metrolith::promql::{ParseOptions, parse};
-use metrolith::query::gather::Gathered;
+use metrolith::query::gather::SeriesCollector;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
@@ -70,13 +70,13 @@ impl Source for HeadSource {
 }
 
 /// Keeps samples packed until the engine reads them, as a node's queries do.
-struct Packed<'a>(&'a BlockReader);
+struct PackedSource<'a>(&'a BlockReader);
 
-impl Source for Packed<'_> {
+impl Source for PackedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async {
             let found = self.0.select_packed(&request.matchers, request.sight).await;
-            let mut gathered = Gathered::default();
+            let mut gathered = SeriesCollector::default();
             gathered.add_block((1, 1), found.map_err(|e| Error::new(e.kind(), e.to_string()))?);
             Ok(SeriesSet { series: gathered.into_series(|_| 0), warnings: Vec::new() })
         })
@@ -85,9 +85,9 @@ impl Source for Packed<'_> {
 
 struct BlockSource(BlockReader);
 
-struct Whole(Option<Columns>);
+struct DecodedCursor(Option<Columns>);
 
-impl SampleCursor for Whole {
+impl SampleCursor for DecodedCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         let samples = self.0.take();
         let some = samples.is_some();
@@ -110,7 +110,7 @@ impl Source for BlockSource {
                 place: 0,
                 partition: 0,
                 batch: 0,
-                cursor: Box::new(Whole(Some(s.samples))),
+                cursor: Box::new(DecodedCursor(Some(s.samples))),
             });
             let mut series: Vec<_> = series.collect();
             series.sort_by(|a, b| a.labels.cmp(&b.labels));
@@ -160,7 +160,7 @@ async fn block() -> BlockSource {
 fn benches(c: &mut Criterion) {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     let (head, block) = (head(), runtime.block_on(block()));
-    let packed = Packed(&block.0);
+    let packed = PackedSource(&block.0);
     let sources: [(&str, &dyn Source, usize); 5] = [
         ("head", &head, 1),
         ("head_2threads", &head, 2),

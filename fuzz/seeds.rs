@@ -10,7 +10,8 @@ use metrolith::env::{Disk, SeededRng, SimDisk, SystemClock};
 use metrolith::head::Head;
 use metrolith::ingest::entry::{SectionBuilder, SeriesRef, append_entry, close_entry, flushed_entry};
 use metrolith::meta::{
-    Answer, ClusterId, Command, Commit, Init, Join, Machine, Node, NodeStatus, Placement, TableCommit, shard_group,
+    ClusterId, Command, Commit, Init, Join, MetaMachine, MetaReply, Node, NodeStatus, Placement, TableCommit,
+    shard_group,
 };
 use metrolith::model::labels::series_hash;
 use metrolith::model::{
@@ -65,7 +66,7 @@ pub fn write(corpus: &FilePath) {
     // A reply for three sections; the second has one row that was too late.
     save("peer_messages", "reply", [2, 0, 0, 1, 1, 5, 2, 0, 0].into());
     save("peer_messages", "commands", [vec![4], commands()].concat());
-    save("peer_messages", "answer", [&[5][..], &Answer::Done.encode()].concat());
+    save("peer_messages", "answer", [&[5][..], &MetaReply::Done.encode()].concat());
     save("peer_messages", "snapshot", [vec![6], meta_snapshot()].concat());
     let question = commands();
     let packed = snap::raw::Encoder::new().compress_vec(&question).unwrap();
@@ -108,9 +109,9 @@ fn commands() -> Vec<u8> {
         Command::Place { changes: vec![(shard_group(Epoch(1), ShardId(0)), shard())], based_on: 6 },
         Command::Reshard { epoch: Epoch(2), shards: vec![shard()] },
         Command::Emptied(shard_group(Epoch(1), ShardId(0))),
-        Command::Lease { name: "compact-team-a".into(), node: NodeId(2), silent_since: None },
-        Command::Pulse(NodeId(2)),
-        Command::Lease { name: "compact-team-a".into(), node: NodeId(1), silent_since: Some(11) },
+        Command::Lease { name: "compact-team-a".into(), node: NodeId(2), expired_renewal: None },
+        Command::RenewLeases(NodeId(2)),
+        Command::Lease { name: "compact-team-a".into(), node: NodeId(1), expired_renewal: Some(11) },
         Command::Release { name: "compact-team-a".into(), fence: 11 },
         Command::RemoveNode { node: NodeId(2), force: true },
     ];
@@ -120,7 +121,7 @@ fn commands() -> Vec<u8> {
 
 /// Returns a snapshot of meta after those commands.
 fn meta_snapshot() -> Vec<u8> {
-    let (mut machine, _views) = Machine::new();
+    let (mut machine, _views) = MetaMachine::new();
     let (mut index, all) = (0, commands());
     let mut left = &all[..];
     while let Some((length, rest)) = left.split_first_chunk() {

@@ -44,7 +44,7 @@ pub use features::{Feature, Features};
 pub use live::LiveConfig;
 use section::{Section, Setting};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Write};
-pub use value::{ByteSize, LogFormat, LogLevel, Roles, Texts};
+pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 
 /// Why a configuration was refused.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +73,7 @@ pub enum Error {
     Variable { name: String, what: String },
     /// A value is out of range, or values contradict each other.
     #[error("setting {key}: {what}")]
-    Bound {
+    InvalidSetting {
         /// The setting's dotted path.
         key: String,
         what: String,
@@ -88,32 +88,32 @@ impl HasKind for Error {
 
 /// A configuration, with the warnings to log once logging is set up.
 #[derive(Debug, Clone, Default)]
-pub struct Loaded {
+pub struct LoadedConfig {
     pub config: Config,
     /// Warnings about ignored keys.
     pub warnings: Vec<String>,
     /// The origin of each explicitly set value, by key.
-    pub places: BTreeMap<String, String>,
+    pub origins: BTreeMap<String, String>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Formats all settings except tenant overrides as YAML, annotated with their origins.
     pub fn to_yaml(&self) -> String {
-        self.config.to_yaml_with(&self.places)
+        self.config.to_yaml_with(&self.origins)
     }
 }
 
 /// Where values were set, by their key.
-type Origins = BTreeMap<String, Origin>;
+type Origins = BTreeMap<String, SettingOrigin>;
 
 /// Where a value was set.
-enum Origin {
+enum SettingOrigin {
     File { path: PathBuf, line: u64 },
     Variable,
     Flag,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File { path, line } => write!(f, "{}:{line}", path.display()),
@@ -123,7 +123,7 @@ impl fmt::Display for Origin {
     }
 }
 
-impl Origin {
+impl SettingOrigin {
     /// Builds an error that points at this origin.
     fn error(&self, key: &str, what: String) -> Error {
         match self {
@@ -138,7 +138,7 @@ impl Origin {
 
 /// Resolves a path or pattern relative to the configuration file, as Prometheus does. Falls back to the working
 /// directory if it matches only there.
-fn beside(config: &Path, pattern: &str) -> String {
+fn resolve_path(config: &Path, pattern: &str) -> String {
     let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
     let path = config.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
     if exists(pattern) && !exists(&path) { pattern.to_owned() } else { path }
@@ -147,35 +147,39 @@ fn beside(config: &Path, pattern: &str) -> String {
 impl Config {
     /// Reads `file` if given, applies environment variables and `flags` (dotted key, value), fills in derived defaults
     /// and validates the result.
-    pub fn load(file: Option<&Path>, variables: Variables<'_>, flags: &[(String, String)]) -> Result<Loaded, Error> {
+    pub fn load(
+        file: Option<&Path>,
+        variables: Variables<'_>,
+        flags: &[(String, String)],
+    ) -> Result<LoadedConfig, Error> {
         let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
         if let Some(path) = file {
             let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
             let read = yaml::read(&text, variables).map_err(|what| Error::File { path: path.to_owned(), what })?;
             (config, warnings) = (read.config, read.warnings);
-            config.rule_files.0.iter_mut().for_each(|pattern| *pattern = beside(path, pattern));
+            config.rule_files.0.iter_mut().for_each(|pattern| *pattern = resolve_path(path, pattern));
             if !config.web_config_file.is_empty() {
-                config.web_config_file = beside(path, &config.web_config_file);
+                config.web_config_file = resolve_path(path, &config.web_config_file);
             }
-            config.alerting.files_mut().for_each(|file| *file = beside(path, &file.display().to_string()).into());
-            let origin = |(key, line)| (key, Origin::File { path: path.to_owned(), line });
+            config.alerting.files_mut().for_each(|file| *file = resolve_path(path, &file.display().to_string()).into());
+            let origin = |(key, line)| (key, SettingOrigin::File { path: path.to_owned(), line });
             origins.extend(read.lines.into_iter().map(origin));
         }
         let variables =
             keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
-        let variables: Vec<_> = variables.map(|(text, key)| (Origin::Variable, key, text)).collect();
-        let flags = flags.iter().map(|(key, text)| (Origin::Flag, key.clone(), text.clone()));
+        let variables: Vec<_> = variables.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
+        let flags = flags.iter().map(|(key, text)| (SettingOrigin::Flag, key.clone(), text.clone()));
         for (origin, key, text) in variables.into_iter().chain(flags) {
             config.set(&key, &text).map_err(|what| origin.error(&key, what))?;
             origins.insert(key, origin);
         }
-        let placed = |error| match error {
-            Error::Bound { key, what } if origins.contains_key(&key) => origins[&key].error(&key, what),
+        let with_origin = |error| match error {
+            Error::InvalidSetting { key, what } if origins.contains_key(&key) => origins[&key].error(&key, what),
             other => other,
         };
-        config.fill().and_then(|()| config.validate()).map_err(placed)?;
-        let places = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect();
-        Ok(Loaded { config, warnings, places })
+        config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
+        let origin_names = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect();
+        Ok(LoadedConfig { config, warnings, origins: origin_names })
     }
 
     /// The limits of one tenant.
@@ -193,7 +197,7 @@ impl Config {
         self.to_yaml_with(&BTreeMap::new())
     }
 
-    fn to_yaml_with(&self, places: &BTreeMap<String, String>) -> String {
+    fn to_yaml_with(&self, origins: &BTreeMap<String, String>) -> String {
         let mut yaml = String::new();
         let mut group = String::new();
         self.clone().visit("", &mut |setting| {
@@ -203,8 +207,8 @@ impl Config {
                 yaml.push_str(&format!("{section}:\n"));
             }
             let indent = if section.is_empty() { "" } else { "  " };
-            let place = places.get(&setting.key).map_or_else(String::new, |place| format!(" # {place}"));
-            yaml.push_str(&format!("{indent}{name}: {}{place}\n", setting.value.show()));
+            let origin = origins.get(&setting.key).map_or_else(String::new, |origin| format!(" # {origin}"));
+            yaml.push_str(&format!("{indent}{name}: {}{origin}\n", setting.value.show()));
         });
         yaml
     }
@@ -225,7 +229,7 @@ impl Config {
             check_bounds(limits, &format!("overrides.{tenant}."))?;
         }
         self.check_retention()?;
-        let bound = |key: &str, what: &str| Err(Error::Bound { key: key.to_owned(), what: what.to_owned() });
+        let bound = |key: &str, what: &str| Err(Error::InvalidSetting { key: key.to_owned(), what: what.to_owned() });
         if self.query.max_bytes > self.query.max_total_bytes {
             return bound("query.max_bytes", "one query may not take more than all of them (query.max_total_bytes)");
         }
@@ -241,7 +245,7 @@ impl Config {
             let what = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
             return bound("external_url", &what);
         }
-        if let Some(what) = self.alerting.problem() {
+        if let Some(what) = self.alerting.validation_error() {
             return bound("alerting", &what);
         }
         if let (false, Err(what)) = (self.rule_files_tenant.is_empty(), TenantId::new(&self.rule_files_tenant)) {
@@ -270,14 +274,14 @@ impl Config {
         match all.find(|(_, limits)| limits.retention_ms().is_some_and(|ms| ms < WINDOW_MS)) {
             Some((prefix, _)) => {
                 let what = "must be 0s, which keeps samples for ever, or at least 2h".to_owned();
-                Err(Error::Bound { key: format!("{prefix}retention"), what })
+                Err(Error::InvalidSetting { key: format!("{prefix}retention"), what })
             }
             None => Ok(()),
         }
     }
 
     /// Fills in the defaults that depend on other settings or on the host.
-    fn fill(&mut self) -> Result<(), Error> {
+    fn fill_defaults(&mut self) -> Result<(), Error> {
         if self.bucket.is_empty() && self.join.is_empty() {
             self.bucket = format!("file://{}", self.data_dir.join("bucket").display());
         }
@@ -336,13 +340,13 @@ fn set_in(section: &mut impl Section, key: &str, text: &str) -> Result<(), Strin
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
 fn unknown<S: AsRef<str>>(key: &str, known: &[S]) -> String {
-    let near = |name: &str| {
+    let similarity = |name: &str| {
         let whole = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the last segments too, to recognise a key in the wrong section.
         let last = strsim::normalized_damerau_levenshtein(last_word(key), last_word(name)) * 0.9;
         whole.max(last)
     };
-    let best = known.iter().map(|name| (near(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
+    let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {
         Some((score, name)) if score >= 0.55 => format!("unknown key {key:?}, did you mean {name:?}?"),
         _ => format!("unknown key {key:?}"),
@@ -356,9 +360,9 @@ fn last_word(key: &str) -> &str {
 fn check_bounds(section: &mut impl Section, prefix: &str) -> Result<(), Error> {
     let mut first = None;
     section.visit(prefix, &mut |setting| {
-        if let (false, Some((least, most)), None) = (setting.inside, &setting.bound, &first) {
-            let what = format!("must be from {least} to {most}, is {}", setting.value.show());
-            first = Some(Error::Bound { key: setting.key, what });
+        if let (false, Some((min, max)), None) = (setting.inside, &setting.bound, &first) {
+            let what = format!("must be from {min} to {max}, is {}", setting.value.show());
+            first = Some(Error::InvalidSetting { key: setting.key, what });
         }
     });
     first.map_or(Ok(()), Err)

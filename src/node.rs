@@ -45,7 +45,7 @@ use tokio::task::JoinSet;
 
 use crate::alerting::notify::Notifier;
 use crate::api::grpc;
-use crate::api::http::{self, Front, Readiness, Shared, WebConfig};
+use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::config::{self, Config, LiveConfig};
 use crate::env::{Clock, ClusterClock, SystemClock};
 use crate::ingest::{Ingest, Shards};
@@ -55,26 +55,26 @@ use crate::query::{HeadServer, Queries};
 use crate::raft::{Group, Host};
 use crate::store::cache::CachedStore;
 use crate::telemetry;
-use parts::{Metrics, Parts};
+use parts::{Components, Metrics};
 
 /// Time allowed at shutdown for the groups to write their snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed at shutdown for transferring leadership.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time allowed at shutdown for sending queued alerts.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a stopping node checks whether it has become a leader again.
-const HAND_OVER_AGAIN: Duration = Duration::from_millis(100);
+const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fatal error that restarting the node would not fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(String);
+pub struct PermanentFailure(String);
 
 /// Runs a node until it receives a stop signal or fails.
-pub async fn run(config: LiveConfig, metrics: telemetry::Root) -> anyhow::Result<()> {
+pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow::Result<()> {
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
     let mut node = tokio::select! {
         signal = &mut stop => {
@@ -82,7 +82,7 @@ pub async fn run(config: LiveConfig, metrics: telemetry::Root) -> anyhow::Result
             tracing::info!(signal, "stopping before the node was ready");
             return Ok(());
         }
-        node = Node::start(config, metrics) => node.map_err(|e| repair::explain(&data_dir, e))?,
+        node = Node::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
     };
     let (fatal, refused) = (node.host.clone(), Arc::clone(&node.refused));
     tokio::select! {
@@ -96,22 +96,24 @@ pub async fn run(config: LiveConfig, metrics: telemetry::Root) -> anyhow::Result
             Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
         reason = fatal.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
-        why = refused.wait() => Err(Refused(why.clone()).into()),
+        why = refused.wait() => Err(PermanentFailure(why.clone()).into()),
     }
 }
 
 /// The HTTP server's task.
-type Server = tokio::task::JoinHandle<std::io::Result<()>>;
+type HttpServerTask = tokio::task::JoinHandle<std::io::Result<()>>;
 
 /// Binds the HTTP socket early, so that a port conflict fails start-up before any state changes, and clients can see
 /// that the node is starting.
-async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, Server, SocketAddr)> {
-    let (address, wrong) =
-        (config.http, |e: http::WebError| config::Error::Bound { key: "web_config_file".into(), what: e.to_string() });
-    let web = WebConfig::open(&config.web_config_file).map_err(wrong)?;
+async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
+    let (address, config_error) = (config.http, |e: http::WebError| config::Error::InvalidSetting {
+        key: "web_config_file".into(),
+        what: e.to_string(),
+    });
+    let web = WebConfig::open(&config.web_config_file).map_err(config_error)?;
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
-    let (front, bound) = (Front::default(), listener.local_addr()?);
+    let (front, bound) = (StartupRouter::default(), listener.local_addr()?);
     if !(bound.ip().is_loopback() || web.needs_login()) {
         let hint = "set web_config_file, or let only a proxy reach this address";
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
@@ -131,21 +133,26 @@ async fn listen(config: &Config) -> anyhow::Result<(Front, oneshot::Sender<()>, 
 }
 
 /// Builds the write path and starts its background tasks.
-fn start_ingest(parts: &Parts, shards: Shards, background: &mut JoinSet<()>) -> Arc<Ingest> {
-    let ingest = Arc::new(parts.ingest(shards));
-    background.spawn(Arc::clone(&ingest.flusher).run(parts.config.flush.check_interval));
-    background.spawn(background::observe(Arc::clone(&ingest)));
-    let (me, views, peers) = (parts.me.node(), parts.meta.views.clone(), parts.meta.peers.clone());
-    background.spawn(Arc::clone(&ingest.rates).compare(me, views, peers));
+fn start_ingest(components: &Components, shards: Shards, background: &mut JoinSet<()>) -> Arc<Ingest> {
+    let ingest = Arc::new(components.ingest(shards));
+    background.spawn(Arc::clone(&ingest.flusher).run(components.config.flush.check_interval));
+    background.spawn(background::monitor_heads(Arc::clone(&ingest)));
+    let (me, views, peers) = (components.me.node(), components.meta.views.clone(), components.meta.peers.clone());
+    background.spawn(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
     background.spawn(background::count_active(Arc::clone(&ingest)));
     ingest
 }
 
 /// Connects the roles to each other and to the gRPC service.
-fn introduce(parts: &Parts, ingest: &Arc<Ingest>, queries: &Arc<Queries>, heads: HeadServer) -> anyhow::Result<()> {
-    let is_new = ingest.stored.set(Arc::new(parts.stored(queries, &heads))).is_ok();
+fn connect_roles(
+    components: &Components,
+    ingest: &Arc<Ingest>,
+    queries: &Arc<Queries>,
+    heads: HeadServer,
+) -> anyhow::Result<()> {
+    let is_new = ingest.stored.set(Arc::new(components.stored(queries, &heads))).is_ok();
     let roles = grpc::Roles { ingest: Arc::clone(ingest), heads, queries: Arc::clone(queries) };
-    match is_new && parts.roles.set(roles).is_ok() {
+    match is_new && components.roles.set(roles).is_ok() {
         true => Ok(()),
         false => Err(anyhow!("BUG: the roles of a node are built twice")),
     }
@@ -158,7 +165,7 @@ pub struct Node {
     ready: Arc<Readiness>,
     address: SocketAddr,
     stop_http: oneshot::Sender<()>,
-    http: Server,
+    http: HttpServerTask,
     background: JoinSet<()>,
     cache: CachedStore,
     ingest: Arc<Ingest>,
@@ -166,16 +173,16 @@ pub struct Node {
     notifier: Arc<Notifier>,
     /// Set to the reason if the cluster rejects this node.
     refused: Arc<SetOnce<String>>,
-    _lock: data_dir::Lock,
+    _lock: data_dir::DataDirLock,
 }
 
 impl Node {
     /// Starts all roles, and returns once the node serves requests.
-    pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::Root) -> anyhow::Result<Self> {
+    pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::RootRegistry) -> anyhow::Result<Self> {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
         let (config, began): (LiveConfig, _) = (config.into(), clock.monotonic());
-        let lock = data_dir::Lock::take(&config.data_dir)?;
+        let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let (front, stop_http, http, address) = listen(&config).await?;
         let metrics = Metrics::register(root.modules());
         let mut background = JoinSet::new();
@@ -184,44 +191,44 @@ impl Node {
             background.spawn(tls.watch());
         }
         let refused = Arc::new(SetOnce::new());
-        let parts = Parts::open(config, clock, metrics, tls, Arc::clone(&refused), &mut background).await?;
-        parts.compare_clocks(cluster_clock, &mut background);
-        let shards = parts.start_shards(&mut background).await?;
-        parts.keep_horizons(&mut background);
-        background.spawn(parts.copier().run());
-        let ingest = start_ingest(&parts, shards.clone(), &mut background);
-        let cache = parts.cache().await?;
-        let heads = parts.heads(shards.clone());
-        let queries = Arc::new(parts.queries(shards.clone(), heads.clone(), Arc::new(cache.clone())));
-        introduce(&parts, &ingest, &queries, heads)?;
-        parts.host.take_leads(true);
-        background.spawn(parts.sweeper().run());
-        let compactor = Arc::new(parts.compactor());
-        if parts.config.compaction.enabled {
+        let components = Components::open(config, clock, metrics, tls, Arc::clone(&refused), &mut background).await?;
+        components.start_clock_sync(cluster_clock, &mut background);
+        let shards = components.start_shards(&mut background).await?;
+        components.persist_horizons(&mut background);
+        background.spawn(components.copier().run());
+        let ingest = start_ingest(&components, shards.clone(), &mut background);
+        let cache = components.cache().await?;
+        let heads = components.heads(shards.clone());
+        let queries = Arc::new(components.queries(shards.clone(), heads.clone(), Arc::new(cache.clone())));
+        connect_roles(&components, &ingest, &queries, heads)?;
+        components.host.set_accepts_leadership(true);
+        background.spawn(components.sweeper().run());
+        let compactor = Arc::new(components.compactor());
+        if components.config.compaction.enabled {
             background.spawn(Arc::clone(&compactor).run());
         }
-        parts.metrics.alerting.register_known(root.known());
-        let rules = parts.start_rules(&ingest, &queries, shards.clone(), &mut background)?;
+        components.metrics.alerting.register_prometheus_names(root.unprefixed());
+        let rules = components.start_rules(&ingest, &queries, shards.clone(), &mut background)?;
         let telemetry = root.finish();
-        if parts.config.self_monitoring.enabled {
-            let (me, views) = (parts.me.node(), parts.meta.views.clone());
-            background.spawn(background::watch_self(Arc::clone(&ingest), telemetry.clone(), me, views));
+        if components.config.self_monitoring.enabled {
+            let (me, views) = (components.me.node(), components.meta.views.clone());
+            background.spawn(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
         }
         let ready = Arc::new(Readiness::default());
-        let (about, admin) = (parts.about(), parts.config.enable_admin_api);
+        let (about, admin) = (components.about(), components.config.enable_admin_api);
         let (gate, notifier) = (Arc::clone(&ingest), Arc::clone(&rules.tools.notifier));
-        let (cluster, ready_here, running) = (parts.meta.clone(), Arc::clone(&ready), Arc::clone(&queries));
+        let (cluster, ready_here, running) = (components.meta.clone(), Arc::clone(&ready), Arc::clone(&queries));
         let app =
-            Shared { ingest, compactor, queries, shards, cluster, rules, telemetry, ready: ready_here, about, admin };
+            AppState { ingest, compactor, queries, shards, cluster, rules, telemetry, ready: ready_here, about, admin };
         front.open(http::router(Arc::new(app)));
         tokio::select! {
-            () = parts.catch_up() => {}
-            why = refused.wait() => return Err(Refused(why.clone()).into()),
+            () = components.catch_up() => {}
+            why = refused.wait() => return Err(PermanentFailure(why.clone()).into()),
         }
-        let took = parts.clock.monotonic().saturating_sub(began);
-        tracing::info!(%address, node = parts.me.node, bucket = parts.bucket.url(), took_ms = took.as_millis() as u64, "started");
-        parts.say_when_ready(&ready, &mut background);
-        let (host, peers, ingest, queries) = (parts.host, parts.meta.peers, gate, running);
+        let took = components.clock.monotonic().saturating_sub(began);
+        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = took.as_millis() as u64, "started");
+        components.report_readiness(&ready, &mut background);
+        let (host, peers, ingest, queries) = (components.host, components.meta.peers, gate, running);
         Ok(Self {
             host,
             peers,
@@ -247,21 +254,23 @@ impl Node {
     /// Stops the roles in reverse order. Acknowledged writes are on disk even if this fails.
     pub async fn stop(mut self) -> anyhow::Result<()> {
         self.ready.set_stopping();
-        self.host.take_leads(false);
+        self.host.set_accepts_leadership(false);
         let _ = self.stop_http.send(());
         // Keep serving each group until its leadership has moved.
         let (host, peers) = (self.host.clone(), self.peers.clone());
-        let hand_over =
-            async move || tokio::time::timeout(HAND_OVER_TIMEOUT, members::hand_over(&host, (&peers, &|_| true))).await;
-        if hand_over().await.is_err() {
+        let transfer_leadership = async move || {
+            tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, members::transfer_all_leadership(&host, (&peers, &|_| true)))
+                .await
+        };
+        if transfer_leadership().await.is_err() {
             tracing::warn!("leadership transfer timed out, the remaining groups will hold elections");
         }
         // Leadership can return, through a transfer already in flight or because another node stopped.
-        let no_more = tokio::spawn(async move {
+        let transfer_task = tokio::spawn(async move {
             loop {
-                tokio::time::sleep(HAND_OVER_AGAIN).await;
+                tokio::time::sleep(LEADER_TRANSFER_INTERVAL).await;
                 // A group without a transfer target may have one on the next attempt.
-                let _ = hand_over().await;
+                let _ = transfer_leadership().await;
             }
         });
         self.ingest.gate.close();
@@ -273,7 +282,7 @@ impl Node {
             tracing::warn!("some alerts are still queued, the next owner of their rules will send them");
         }
         self.background.shutdown().await;
-        self.queries.end().await;
+        self.queries.shut_down().await;
         // Replicas may have been added or removed in the meantime.
         let groups = self.host.groups();
         let snapshots = join_all(groups.iter().map(Group::snapshot_now));
@@ -285,7 +294,7 @@ impl Node {
             }
             Err(_) => tracing::warn!("snapshots took too long, the next start replays the log"),
         }
-        no_more.abort();
+        transfer_task.abort();
         self.host.shutdown().await;
         if let Err(e) = self.cache.close().await {
             tracing::warn!(error = %e, "cannot persist the block cache");

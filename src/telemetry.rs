@@ -43,7 +43,7 @@ const TENANT: &str = "tenant";
 pub enum Error {
     /// Another log subscriber is already installed.
     #[error("installing the log subscriber")]
-    Installed(#[source] tracing_subscriber::util::TryInitError),
+    AlreadyInstalled(#[source] tracing_subscriber::util::TryInitError),
     /// A metric could not be written.
     #[error("writing metrics")]
     Encode(#[source] std::fmt::Error),
@@ -58,7 +58,7 @@ impl HasKind for Error {
 /// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
 /// them. The two openraft modules log an error whenever a group stops. Their other errors are also returned to the
 /// caller, which logs them.
-const QUIET: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
+const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 
 /// A handle for changing the log level at run time.
@@ -74,7 +74,7 @@ impl LogFilter {
 }
 
 fn filter_of(level: &LogLevel) -> EnvFilter {
-    EnvFilter::new(format!("{QUIET},{}", level.directives()))
+    EnvFilter::new(format!("{LIBRARY_LOG_LEVELS},{}", level.directives()))
 }
 
 /// Sends `tracing` events to standard error in the configured form; once per process.
@@ -83,21 +83,21 @@ pub fn init_logs(log: &config::Log) -> Result<LogFilter, Error> {
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
     let root = tracing_subscriber::registry().with(filter);
     match log.format {
-        LogFormat::Logfmt => root.with(lines.event_format(logfmt::Logfmt).fmt_fields(logfmt::Fields)).try_init(),
+        LogFormat::Logfmt => root.with(lines.event_format(logfmt::Logfmt).fmt_fields(logfmt::LogfmtFields)).try_init(),
         LogFormat::Json => root.with(lines.json().flatten_event(true)).try_init(),
     }
-    .map_err(Error::Installed)?;
+    .map_err(Error::AlreadyInstalled)?;
     Ok(LogFilter(handle))
 }
 
 /// The registry of all metrics during startup; [`RootRegistry::finish`] makes it readable.
-pub struct Root(Registry);
+pub struct RootRegistry(Registry);
 
-impl Root {
+impl RootRegistry {
     /// Creates a registry that contains the process metrics.
     pub fn new() -> Self {
         let mut registry = Registry::default();
-        registry.register_collector(Box::new(process::Process));
+        registry.register_collector(Box::new(process::ProcessCollector));
         Self(registry)
     }
 
@@ -107,7 +107,7 @@ impl Root {
     }
 
     /// The registry for metrics that keep other programs' names, for compatibility with dashboards.
-    pub fn known(&mut self) -> &mut Registry {
+    pub fn unprefixed(&mut self) -> &mut Registry {
         &mut self.0
     }
 
@@ -117,7 +117,7 @@ impl Root {
     }
 }
 
-impl Default for Root {
+impl Default for RootRegistry {
     fn default() -> Self {
         Self::new()
     }
@@ -155,7 +155,7 @@ impl Metrics {
 
     /// All metrics as OpenMetrics text, except those about other tenants.
     pub fn encode_for(&self, tenant: &TenantId) -> Result<String, Error> {
-        Ok(exposition::without_others(&self.encode(Exposition::OpenMetrics)?, TENANT, tenant.as_str()))
+        Ok(exposition::filter_by_label(&self.encode(Exposition::OpenMetrics)?, TENANT, tenant.as_str()))
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn modules_get_the_prefix_and_the_process_does_not() {
-        let mut root = Root::new();
+        let mut root = RootRegistry::new();
         let written = Counter::<u64>::default();
         root.modules().register("samples_written", "Samples written", written.clone());
         written.inc_by(3);

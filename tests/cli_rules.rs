@@ -24,14 +24,17 @@ fn rule_files_are_checked_with_the_codes_of_promtool() {
     write("good.yml", RULES);
     write("bad.yml", "groups:\n- name: g\n  rules:\n  - alert: A\n    expr: up ==\n");
     write("twice.yml", &(RULES.to_owned() + &RULES[RULES.find("  - alert").unwrap()..]));
-    let (code, said) = rules(dir.path(), &["check", "good.yml"]);
-    assert_eq!((code, said.as_str()), (Some(0), "Checking good.yml\n  SUCCESS: 1 rules found\n\n"));
-    let (code, said) = rules(dir.path(), &["check", "good.yml", "bad.yml"]);
+    let (code, printed) = rules(dir.path(), &["check", "good.yml"]);
+    assert_eq!((code, printed.as_str()), (Some(0), "Checking good.yml\n  SUCCESS: 1 rules found\n\n"));
+    let (code, printed) = rules(dir.path(), &["check", "good.yml", "bad.yml"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("bad.yml: 5:11: group \"g\", rule 1, \"A\": could not parse expression: 1:6"), "{said}");
+    assert!(
+        printed.contains("bad.yml: 5:11: group \"g\", rule 1, \"A\": could not parse expression: 1:6"),
+        "{printed}"
+    );
     assert_eq!(rules(dir.path(), &["check", "twice.yml"]).0, Some(0), "lint warnings are not fatal");
-    let (code, said) = rules(dir.path(), &["check", "--lint-fatal", "twice.yml"]);
-    assert!(code == Some(3) && said.contains("1 duplicate rule(s) found."), "{code:?} {said}");
+    let (code, printed) = rules(dir.path(), &["check", "--lint-fatal", "twice.yml"]);
+    assert!(code == Some(3) && printed.contains("1 duplicate rule(s) found."), "{code:?} {printed}");
     assert_eq!(rules(dir.path(), &["check", "none.yml"]).0, Some(1));
 }
 
@@ -40,13 +43,13 @@ fn tests_of_rules_are_run_and_chosen_by_name() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("rules.yml"), RULES).unwrap();
     std::fs::write(dir.path().join("test.yml"), TEST).unwrap();
-    let (code, said) = rules(dir.path(), &["test", "--junit", "out.xml", "test.yml"]);
+    let (code, printed) = rules(dir.path(), &["test", "--junit", "out.xml", "test.yml"]);
     assert_eq!(code, Some(1));
-    assert!(said.contains("    name: too soon,\n    alertname: Down, time: 0s"), "{said}");
+    assert!(printed.contains("    name: too soon,\n    alertname: Down, time: 0s"), "{printed}");
     let xml = std::fs::read_to_string(dir.path().join("out.xml")).unwrap();
     assert!(xml.contains("<testsuite name=\"test.yml\" tests=\"2\" failures=\"1\""), "{xml}");
-    let (code, said) = rules(dir.path(), &["test", "--run", "^fires$", "test.yml"]);
-    assert_eq!((code, said.as_str()), (Some(0), "Unit Testing:  test.yml\n  SUCCESS\n\n"));
-    let (_, said) = rules(dir.path(), &["test", "--diff", "test.yml"]);
-    assert!(said.contains("- Labels:{alertname=\"Down\"}"), "{said}");
+    let (code, printed) = rules(dir.path(), &["test", "--run", "^fires$", "test.yml"]);
+    assert_eq!((code, printed.as_str()), (Some(0), "Unit Testing:  test.yml\n  SUCCESS\n\n"));
+    let (_, printed) = rules(dir.path(), &["test", "--diff", "test.yml"]);
+    assert!(printed.contains("- Labels:{alertname=\"Down\"}"), "{printed}");
 }

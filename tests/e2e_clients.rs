@@ -27,8 +27,8 @@ async fn node_with_data(setup: &Setup) -> (Node, i64) {
         let labels = vec![("__name__", "m".to_owned()), ("series", s.to_string())];
         (labels, (0..=30).map(|i| (end - (30 - i) * 10_000, (s * 1000 + i * i) as f64)).collect())
     };
-    let (status, said) = send(&node.api, encode(&[row(0), row(1)])).await.unwrap();
-    assert_eq!(status, 204, "{said}");
+    let (status, reply) = send(&node.api, encode(&[row(0), row(1)])).await.unwrap();
+    assert_eq!(status, 204, "{reply}");
     (node, end)
 }
 
@@ -40,8 +40,8 @@ async fn promtool_queries() {
     let url = node.api.url.as_str();
     let run = |args: &[&str]| {
         let out = Command::new(&promtool).arg("query").args(args).output().unwrap();
-        let said = String::from_utf8(out.stderr).unwrap();
-        assert!(out.status.success(), "promtool query {args:?}: {said}");
+        let reply = String::from_utf8(out.stderr).unwrap();
+        assert!(out.status.success(), "promtool query {args:?}: {reply}");
         String::from_utf8(out.stdout).unwrap()
     };
     let time = format!("--time={}", end / 1000);
@@ -55,36 +55,36 @@ async fn promtool_queries() {
     assert_eq!(series.trim(), "{__name__=\"m\", series=\"0\"}\n{__name__=\"m\", series=\"1\"}");
     assert_eq!(run(&["labels", url, "series"]).trim(), "0\n1");
     let wrong = Command::new(&promtool).args(["query", "instant", url, "sum("]).output().unwrap();
-    let said = String::from_utf8_lossy(&wrong.stderr).into_owned();
-    assert!(!wrong.status.success() && said.contains("unclosed left parenthesis"), "{said}");
+    let reply = String::from_utf8_lossy(&wrong.stderr).into_owned();
+    assert!(!wrong.status.success() && reply.contains("unclosed left parenthesis"), "{reply}");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn prometheus_api_client_for_python_asks() {
+async fn the_python_prometheus_api_client_works() {
     let Some(python) = python::find_with("prometheus_api_client") else { return };
     let dir = tempfile::tempdir().unwrap();
     let (node, end) = node_with_data(&Setup::new(dir.path())).await;
     let (start, stop) = ((end / 1000 - 60).to_string(), (end / 1000).to_string());
-    let said = python::run(&python, "clients/api_client.py", &[&node.api.url, "m", &start, &stop], &[]);
-    assert_eq!(said["connection"], true);
-    assert_eq!(said["all_metrics"], json!(["m"]));
-    assert_eq!(said["label_names"], json!(["__name__", "series"]));
-    assert_eq!(said["label_values"], json!(["0", "1"]));
+    let reply = python::run(&python, "clients/api_client.py", &[&node.api.url, "m", &start, &stop], &[]);
+    assert_eq!(reply["connection"], true);
+    assert_eq!(reply["all_metrics"], json!(["m"]));
+    assert_eq!(reply["label_names"], json!(["__name__", "series"]));
+    assert_eq!(reply["label_values"], json!(["0", "1"]));
     let labels = |series: &str| json!({"__name__": "m", "series": series});
-    assert_eq!(said["series"], json!([labels("0"), labels("1")]));
-    assert_eq!(said["current"], json!([{"metric": labels("1"), "value": [end / 1000, "1900"]}]));
-    let range = said["range_data"][0]["values"].as_array().unwrap();
+    assert_eq!(reply["series"], json!([labels("0"), labels("1")]));
+    assert_eq!(reply["current"], json!([{"metric": labels("1"), "value": [end / 1000, "1900"]}]));
+    let range = reply["range_data"][0]["values"].as_array().unwrap();
     assert_eq!((range.len(), &range[0]), (6, &json!([end / 1000 - 50, "1625"])));
-    assert_eq!(said["query"][0]["value"][1], "2");
-    assert_eq!(said["query_range"][0]["values"].as_array().unwrap().len(), 7);
-    assert_eq!((&said["scrape_pools"], &said["targets"]["activeTargets"]), (&json!([]), &json!([])));
-    assert_eq!(said["metadata"], json!([]));
+    assert_eq!(reply["query"][0]["value"][1], "2");
+    assert_eq!(reply["query_range"][0]["values"].as_array().unwrap().len(), 7);
+    assert_eq!((&reply["scrape_pools"], &reply["targets"]["activeTargets"]), (&json!([]), &json!([])));
+    assert_eq!(reply["metadata"], json!([]));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prometheus_reads_from_a_node_what_the_node_answers_itself() {
+async fn remote_read_by_prometheus_matches_direct_queries() {
     let dir = tempfile::tempdir().unwrap();
     let (node, end) = node_with_data(&Setup::new(dir.path())).await;
     let config = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
@@ -147,8 +147,8 @@ async fn a_prometheus_federates_native_histograms_from_a_node() {
     let series = TimeSeries { labels: labels.to_vec(), histograms: vec![histogram], ..TimeSeries::default() };
     let request = WriteRequest { timeseries: vec![series], ..WriteRequest::default() };
     let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).unwrap();
-    let (status, said) = send(&node.api, body).await.unwrap();
-    assert_eq!(status, 204, "{said}");
+    let (status, reply) = send(&node.api, body).await.unwrap();
+    assert_eq!(status, 204, "{reply}");
 
     let target = node.api.url.strip_prefix("http://").unwrap();
     let config = format!(
@@ -172,65 +172,65 @@ async fn a_prometheus_federates_native_histograms_from_a_node() {
 }
 
 /// The number of series of `big`; an instant query over them returns more than 10 MB.
-const MANY: usize = 10_000;
-const LARGE: usize = 10_000_000;
+const BIG_SERIES: usize = 10_000;
+const MIN_RESPONSE_BYTES: usize = 10_000_000;
 
 /// A node with `big`, and the time of its samples.
-async fn node_with_much(dir: &Path) -> (Node, i64) {
+async fn node_with_large_data(dir: &Path) -> (Node, i64) {
     let node = Setup::new(dir).start().await;
     let t = now_ms() / 1000 * 1000;
     let row = |n: usize| -> Row<'_> {
         let labels = vec![("__name__", "big".to_owned()), ("n", n.to_string()), ("pad", format!("{n:0>1000}"))];
         (labels, vec![(t, n as f64)])
     };
-    for first in (0..MANY).step_by(1_000) {
-        let (status, said) =
+    for first in (0..BIG_SERIES).step_by(1_000) {
+        let (status, reply) =
             send(&node.api, encode(&(first..first + 1_000).map(row).collect::<Vec<_>>())).await.unwrap();
-        assert_eq!(status, 204, "{said}");
+        assert_eq!(status, 204, "{reply}");
     }
     (node, t)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn programs_fetch_a_large_answer_compressed() {
+async fn clients_fetch_a_large_response_compressed() {
     let (Some(curl), Some(promtool)) = (tool("curl"), tool("promtool")) else { return };
     let Some(python) = python::find_with("requests") else { return };
     let dir = tempfile::tempdir().unwrap();
-    let (node, t) = node_with_much(dir.path()).await;
+    let (node, t) = node_with_large_data(dir.path()).await;
     let url = format!("{}/api/v1/query?query=big&time={}", node.api.url, t / 1000);
 
     let plain = node.api.plain().instant("big", t).await.unwrap();
-    assert!(plain.to_string().len() > LARGE);
+    assert!(plain.to_string().len() > MIN_RESPONSE_BYTES);
     assert!(node.api.instant("big", t).await.unwrap() == plain, "the compressed response differs");
 
-    let (answer, headers) = (dir.path().join("answer"), dir.path().join("headers"));
+    let (response, headers) = (dir.path().join("answer"), dir.path().join("headers"));
     let fetched = Command::new(curl)
         .args(["--noproxy", "*", "--silent", "--show-error", "--fail", "--compressed", "--max-time", "120", "--output"])
-        .args([answer.as_os_str(), "--dump-header".as_ref(), headers.as_os_str(), url.as_ref()])
+        .args([response.as_os_str(), "--dump-header".as_ref(), headers.as_os_str(), url.as_ref()])
         .output()
         .unwrap();
     assert!(fetched.status.success(), "curl: {}", String::from_utf8_lossy(&fetched.stderr));
     let headers = std::fs::read_to_string(headers).unwrap().to_lowercase();
     assert!(headers.contains("\ncontent-encoding: "), "not compressed:\n{headers}");
-    let answer: Value = serde_json::from_slice(&std::fs::read(answer).unwrap()).unwrap();
-    assert!(answer["data"]["result"] == plain, "curl's response differs");
+    let response: Value = serde_json::from_slice(&std::fs::read(response).unwrap()).unwrap();
+    assert!(response["data"]["result"] == plain, "curl's response differs");
 
-    let said = python::run(&python, "clients/large_answer.py", &[&url], &[]);
-    assert!(said["encoding"].is_string(), "not compressed: {said}");
-    assert_eq!(said["series"], json!(MANY));
-    assert!(said["bytes"].as_u64().unwrap() as usize > LARGE, "{said}");
+    let reply = python::run(&python, "clients/large_answer.py", &[&url], &[]);
+    assert!(reply["encoding"].is_string(), "not compressed: {reply}");
+    assert_eq!(reply["series"], json!(BIG_SERIES));
+    assert!(reply["bytes"].as_u64().unwrap() as usize > MIN_RESPONSE_BYTES, "{reply}");
 
     let time = format!("--time={}", t / 1000);
     let listed = Command::new(promtool).args(["query", "instant", &time, &node.api.url, "big"]).output().unwrap();
     assert!(listed.status.success(), "promtool: {}", String::from_utf8_lossy(&listed.stderr));
-    assert_eq!(String::from_utf8(listed.stdout).unwrap().lines().count(), MANY);
+    assert_eq!(String::from_utf8(listed.stdout).unwrap().lines().count(), BIG_SERIES);
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prometheus_reads_and_federates_a_large_answer() {
+async fn prometheus_reads_and_federates_a_large_response() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, t) = node_with_much(dir.path()).await;
+    let (node, t) = node_with_large_data(dir.path()).await;
     let reading = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
     let federating = format!(
         "scrape_configs:\n- job_name: federate\n  honor_labels: true\n  metrics_path: /federate\n  \
@@ -248,17 +248,17 @@ async fn a_prometheus_reads_and_federates_a_large_answer() {
             count.get(0).map(|count| count["value"][1].clone())
         })
         .await;
-        assert_eq!(found, json!(MANY.to_string()), "{name}");
+        assert_eq!(found, json!(BIG_SERIES.to_string()), "{name}");
     }
     node.stop().await;
 }
 
 /// Grafana and other web pages use `fetch`, which always requests compression.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_browser_fetches_a_large_answer() {
+async fn a_browser_fetches_a_large_response() {
     let Some(chromium) = tool("chromium") else { return };
     let dir = tempfile::tempdir().unwrap();
-    let (node, t) = node_with_much(dir.path()).await;
+    let (node, t) = node_with_large_data(dir.path()).await;
     let page = format!(
         "<!doctype html><script>fetch('{}/api/v1/query?query=big&time={}').then(answer => answer.json())\
          .then(answer => String(answer.data.result.length), String).then(body => fetch('/told', {{method: 'POST', body}}))\
@@ -266,10 +266,10 @@ async fn a_browser_fetches_a_large_answer() {
         node.api.url,
         t / 1000
     );
-    let (tell, mut told) = tokio::sync::mpsc::channel(1);
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
     let routes = axum::Router::new()
         .route("/", get(async || Html(page)))
-        .route("/told", post(async move |body: String| tell.send(body).await.unwrap()));
+        .route("/told", post(async move |body: String| sender.send(body).await.unwrap()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let pages = tokio::spawn(async { axum::serve(listener, routes).await });
@@ -285,8 +285,8 @@ async fn a_browser_fetches_a_large_answer() {
     }
     command.arg(format!("http://{address}/"));
     let browser = Program::start("chromium", dir.path(), command);
-    let found = tokio::time::timeout(Duration::from_secs(120), told.recv()).await;
-    assert_eq!(found.expect("the page reported no result"), Some(MANY.to_string()), "{}", browser.tail());
+    let found = tokio::time::timeout(Duration::from_secs(120), receiver.recv()).await;
+    assert_eq!(found.expect("the page reported no result"), Some(BIG_SERIES.to_string()), "{}", browser.tail());
     drop(browser);
     pages.abort();
     node.stop().await;
@@ -294,7 +294,7 @@ async fn a_browser_fetches_a_large_answer() {
 
 /// Replays the requests of Grafana's Prometheus data source: on saving, on opening Explore, and for a panel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_calls_of_grafana_are_answered() {
+async fn grafanas_requests_succeed() {
     let dir = tempfile::tempdir().unwrap();
     let (node, end) = node_with_data(&Setup::new(dir.path())).await;
     let (start, stop) = ((end / 1000 - 300).to_string(), (end / 1000).to_string());

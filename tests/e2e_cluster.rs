@@ -96,7 +96,7 @@ async fn check(cluster: &Cluster, ledger: &Ledger, base: i64, to: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_by_one_node_is_answered_by_all() {
+async fn writes_acknowledged_by_one_node_are_readable_on_all() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     let base = now_ms() - 60_000;
@@ -121,7 +121,7 @@ async fn merged(api: &Api) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_have_a_part_of_the_shards_aggregate_for_each_other_and_answer_alike() {
+async fn distributed_aggregation_gives_the_same_result_on_every_node() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [("shards", "4"), ("replication", "1"), ("query-features", "promql-per-step-stats")];
     let cluster = Cluster::start(dir.path(), 3, &flags).await;
@@ -150,17 +150,17 @@ async fn nodes_that_have_a_part_of_the_shards_aggregate_for_each_other_and_answe
     ] {
         let path = format!("/api/v1/query_range?query={query}&{range}");
         // With per-step statistics, the receiving node evaluates the entire query itself.
-        let (status, whole) = apis[0].get(&format!("{path}&stats=all")).await.unwrap();
-        let whole: serde_json::Value = serde_json::from_str(&whole).unwrap();
-        assert_eq!(status, 200, "{whole}");
-        assert!(!whole["data"]["result"].as_array().unwrap().is_empty(), "{whole}");
+        let (status, local) = apis[0].get(&format!("{path}&stats=all")).await.unwrap();
+        let local: serde_json::Value = serde_json::from_str(&local).unwrap();
+        assert_eq!(status, 200, "{local}");
+        assert!(!local["data"]["result"].as_array().unwrap().is_empty(), "{local}");
         for (n, api) in apis.iter().enumerate() {
             let before = merged(api).await;
             let (_, found) = api.get(&path).await.unwrap();
             let found: serde_json::Value = serde_json::from_str(&found).unwrap();
             for field in ["result", "infos", "warnings"] {
-                assert_eq!(found["data"][field], whole["data"][field], "node {n}: {query}: {field}");
-                assert_eq!(found[field], whole[field], "node {n}: {query}: {field}");
+                assert_eq!(found["data"][field], local["data"][field], "node {n}: {query}: {field}");
+                assert_eq!(found[field], local[field], "node {n}: {query}: {field}");
             }
             assert!(merged(api).await > before, "node {n}: {query}");
         }
@@ -203,10 +203,10 @@ async fn nothing_acknowledged_is_lost_when_nodes_are_killed_one_after_another() 
         let victim = kill % 3;
         cluster.kill9(victim);
         tokio::time::sleep(Duration::from_millis(rng.random_range(1500..3000))).await;
-        let told = cluster.status().await.unwrap();
-        let silent = told["nodes"].as_array().unwrap().iter().filter(|node| node["answers"] == false).count();
-        assert_eq!(silent, 1, "{}", told["nodes"]);
-        cluster.start_again(victim).await;
+        let reported = cluster.status().await.unwrap();
+        let unreachable = reported["nodes"].as_array().unwrap().iter().filter(|node| node["answers"] == false).count();
+        assert_eq!(unreachable, 1, "{}", reported["nodes"]);
+        cluster.restart(victim).await;
     }
     let (ledger, to) = load.end().await;
     assert!(ledger.acknowledged() > 0);
@@ -226,7 +226,7 @@ async fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
         all.iter().for_each(|n| cluster.kill9(*n));
         let (ledger, to) = load.end().await;
         assert!(ledger.acknowledged() > 0);
-        cluster.start_all_again(&all).await;
+        cluster.restart_all(&all).await;
         check(&cluster, &ledger, base, to).await;
         base = to + 1;
     }
@@ -238,24 +238,24 @@ async fn a_node_that_reaches_none_of_the_others_is_not_ready() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     let api = cluster.apis()[0].clone();
-    let says = async |wanted: u16| {
+    let wait_for_status = async |wanted: u16| {
         until(&format!("{wanted} from /-/ready"), Duration::from_secs(60), || async {
             let (status, _) = api.get("/-/ready").await.ok()?;
             (status == wanted).then_some(())
         })
         .await;
     };
-    says(200).await;
+    wait_for_status(200).await;
     cluster.kill9(1);
     cluster.kill9(2);
-    says(503).await;
-    cluster.start_again(2).await;
-    says(200).await;
+    wait_for_status(503).await;
+    cluster.restart(2).await;
+    wait_for_status(200).await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_everything_says_which_shard_lacks_which_nodes() {
+async fn without_a_quorum_errors_name_the_shard_and_unreachable_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     let (api, now) = (cluster.apis()[0].clone(), now_ms());
@@ -263,9 +263,9 @@ async fn without_a_majority_everything_says_which_shard_lacks_which_nodes() {
     assert_eq!(send(&api, sample.clone()).await.unwrap().0, 204);
     cluster.kill9(1);
     cluster.kill9(2);
-    let lacks = |status: u16, said: &str| {
-        assert_eq!(status, 503, "{said}");
-        assert!(said.contains("shard ") && said.contains("answers (n1, n2 do not)"), "{said}");
+    let lacks = |status: u16, message: &str| {
+        assert_eq!(status, 503, "{message}");
+        assert!(message.contains("shard ") && message.contains("answers (n1, n2 do not)"), "{message}");
     };
     let refused = api.data_at("up", now).await.unwrap().unwrap_err();
     lacks(refused.status, &refused.text);
@@ -280,27 +280,27 @@ async fn without_a_majority_everything_says_which_shard_lacks_which_nodes() {
         format!("/api/v1/query_exemplars?query=up&start={}&end={}", now / 1000 - 60, now / 1000),
         format!("/federate?{selector}"),
     ] {
-        let (status, said) = api.get(&path).await.unwrap();
-        lacks(status, &said);
+        let (status, message) = api.get(&path).await.unwrap();
+        lacks(status, &message);
     }
     for path in ["/-/ready", "/ready"] {
-        let said = until("a node that is not ready", Duration::from_secs(60), || async {
-            let (status, said) = api.get(path).await.ok()?;
-            (status == 503).then_some(said)
+        let message = until("a node that is not ready", Duration::from_secs(60), || async {
+            let (status, message) = api.get(path).await.ok()?;
+            (status == 503).then_some(message)
         });
-        lacks(503, &said.await);
+        lacks(503, &message.await);
     }
-    let (status, said) = send(&api, sample.clone()).await.unwrap();
-    lacks(status, &said);
+    let (status, message) = send(&api, sample.clone()).await.unwrap();
+    lacks(status, &message);
 
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     let found = until("a majority", Duration::from_secs(60), || async { api.instant("up", now).await.ok() });
     assert_eq!(found.await[0]["value"][1], "1");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_number_of_shards_takes_over_under_load() {
+async fn resharding_works_under_load() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [("shards", "3"), ("flush-check-interval", "500ms")];
     let cluster = Cluster::start(dir.path(), 3, &flags).await;
@@ -308,8 +308,8 @@ async fn another_number_of_shards_takes_over_under_load() {
     let apis = cluster.apis();
     let load = Load::start(&apis, base);
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let (status, said) = apis[1].post("/api/v1/admin/cluster/reshard?shards=5", &[], Vec::new()).await.unwrap();
-    assert_eq!(status, 204, "{said}");
+    let (status, message) = apis[1].post("/api/v1/admin/cluster/reshard?shards=5", &[], Vec::new()).await.unwrap();
+    assert_eq!(status, 204, "{message}");
     // The old shards are sealed, flushed and then removed.
     support::until("the old epoch to retire", Duration::from_secs(120), || async {
         let status = cluster.status().await?;
@@ -323,10 +323,10 @@ async fn another_number_of_shards_takes_over_under_load() {
 }
 
 /// The groups that quiesce: four shards and the alerting group, which has no rules.
-const SILENT: u64 = 5;
+const QUIESCED_GROUPS: u64 = 5;
 
 /// Waits until every running node reports `groups` quiesced groups.
-async fn all_silent(cluster: &Cluster, groups: u64) {
+async fn wait_until_quiesced(cluster: &Cluster, groups: u64) {
     let apis = cluster.apis();
     let want = format!("metrolith_raft_quiet_groups {groups}\n");
     for n in cluster.running() {
@@ -339,27 +339,27 @@ async fn all_silent(cluster: &Cluster, groups: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_that_fell_silent_take_writes_again_also_when_their_leader_has_died() {
+async fn quiesced_groups_accept_writes_even_after_their_leader_dies() {
     let dir = tempfile::tempdir().unwrap();
     let flags = [("shards", "4"), ("raft-quiesce-after", "1s")];
     let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
     let apis = cluster.apis();
     let base = now_ms() - 60_000;
     let mut ledger = Ledger::default();
-    all_silent(&cluster, SILENT).await;
+    wait_until_quiesced(&cluster, QUIESCED_GROUPS).await;
     ledger.write(&apis[1], METRIC, 0..100, base).await;
     assert_eq!(ledger.acknowledged(), 100, "quiesced groups accept a write immediately");
     ledger.check(&apis[2], METRIC, base, base).await.unwrap();
-    all_silent(&cluster, SILENT).await;
+    wait_until_quiesced(&cluster, QUIESCED_GROUPS).await;
     // Leadership is spread, so this node leads a group. Quiesced followers have no heartbeat to miss.
     cluster.kill9(2);
     ledger.write(&apis[0], METRIC, 0..100, base + STEP_MS).await;
     assert_eq!(ledger.acknowledged(), 200, "the others have found another leader");
     // Its groups have two live replicas left; moving one with no target available would stall them.
-    let (status, said) = apis[0].post("/api/v1/admin/cluster/drain?node=n1", &[], Vec::new()).await.unwrap();
-    assert!(status == 400 && said.contains("do not answer: n2"), "{status} {said}");
+    let (status, message) = apis[0].post("/api/v1/admin/cluster/drain?node=n1", &[], Vec::new()).await.unwrap();
+    assert!(status == 400 && message.contains("do not answer: n2"), "{status} {message}");
     check(&cluster, &ledger, base, base + STEP_MS).await;
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     check(&cluster, &ledger, base, base + STEP_MS).await;
     cluster.stop_all().await;
 }
@@ -381,28 +381,28 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     for _ in 0..4 {
         cluster.add().await;
     }
-    cluster.at_rest().await;
+    cluster.wait_until_converged().await;
     let status = command(&first[0].url, &["status"]).await;
     let table = String::from_utf8(status.stdout).unwrap();
     assert!((0..5).all(|node| table.contains(&format!("n{node}"))), "{table}");
     for leaves in [4, 3, 2, 1] {
         let node = format!("n{leaves}");
-        let said = |told: &std::process::Output| {
-            String::from_utf8_lossy(&[&told.stdout[..], &told.stderr].concat()).into_owned()
+        let message = |reported: &std::process::Output| {
+            String::from_utf8_lossy(&[&reported.stdout[..], &reported.stderr].concat()).into_owned()
         };
         if leaves == 2 {
             // Two nodes have one copy of each shard.
-            let told = command(&first[0].url, &["drain", &node]).await;
+            let reported = command(&first[0].url, &["drain", &node]).await;
             let left = "would be left with 1 copy instead of 3, because 1 node is missing";
-            assert!(told.status.code() == Some(1) && said(&told).contains(left), "{told:?}");
+            assert!(reported.status.code() == Some(1) && message(&reported).contains(left), "{reported:?}");
         }
         let mut words = vec!["drain", &node, "--wait"];
         words.extend((leaves == 2).then_some("--fewer-copies"));
-        let told = command(&first[0].url, &words).await;
-        assert!(told.status.success() && said(&told).contains("has no replicas"), "{told:?}");
+        let reported = command(&first[0].url, &words).await;
+        assert!(reported.status.success() && message(&reported).contains("has no replicas"), "{reported:?}");
         support::until("a drained node to be removed", Duration::from_secs(120), || async {
-            let told = command(&first[0].url, &["remove", &node]).await;
-            (told.status.success() && said(&told).contains("removed from the cluster")).then_some(())
+            let reported = command(&first[0].url, &["remove", &node]).await;
+            (reported.status.success() && message(&reported).contains("removed from the cluster")).then_some(())
         })
         .await;
         cluster.stop(leaves).await;

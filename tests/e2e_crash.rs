@@ -18,7 +18,7 @@ use serde_json::json;
 use support::http::Api;
 use support::node::Setup;
 use support::now_ms;
-use support::writer::{Ledger, Outcome, value_of};
+use support::writer::{AckStatus, Ledger, value_of};
 
 const METRIC: &str = "crash_test";
 /// The number of concurrent writers, each with its own series.
@@ -144,8 +144,8 @@ async fn crash_in_compaction(point: &str) {
         }
         node.api.flush().await;
     }
-    let answer = node.api.post("/api/v1/admin/compact", &[], Vec::new()).await;
-    assert!(answer.is_err(), "the compaction did not pass the crash point {point}: {answer:?}");
+    let response = node.api.post("/api/v1/admin/compact", &[], Vec::new()).await;
+    assert!(response.is_err(), "the compaction did not pass the crash point {point}: {response:?}");
     drop(node);
     let node = Setup::new(dir.path()).start().await;
     for compacted in [false, true] {
@@ -154,7 +154,7 @@ async fn crash_in_compaction(point: &str) {
         }
         let found = ledger.check(&node.api, METRIC, base, to).await;
         found.unwrap_or_else(|wrong| panic!("crash at {point}, compacted again: {compacted}: {wrong}"));
-        outside_count(dir.path(), ledger.acknowledged());
+        assert_table_count(dir.path(), ledger.acknowledged());
     }
     node.stop().await;
 }
@@ -168,8 +168,8 @@ async fn crash_in_flush(point: &str) {
     for i in 0..20 {
         assert!(ledger.write(&node.api, METRIC, 0..50, base + i * 15_000).await);
     }
-    let answer = node.api.post("/api/v1/admin/flush", &[], Vec::new()).await;
-    assert!(answer.is_err(), "the flush did not pass the crash point {point}: {answer:?}");
+    let response = node.api.post("/api/v1/admin/flush", &[], Vec::new()).await;
+    assert!(response.is_err(), "the flush did not pass the crash point {point}: {response:?}");
     drop(node);
     let healthy = Setup::new(dir.path());
     let node = healthy.start().await;
@@ -184,12 +184,12 @@ async fn crash_in_flush(point: &str) {
     }
     node.api.flush().await;
     check(&ledger, "after the next flush").await;
-    outside_count(dir.path(), ledger.acknowledged());
+    assert_table_count(dir.path(), ledger.acknowledged());
     node.stop().await;
 }
 
 /// Checks with an external reader that the table itself holds each sample once.
-fn outside_count(dir: &Path, expected: usize) {
+fn assert_table_count(dir: &Path, expected: usize) {
     let Some(python) = support::python::find() else { return };
     let table = dir.join("data/bucket/tables/anonymous");
     let found = support::python::run(&python, "sql/count.py", &[table.to_str().unwrap(), METRIC], &[]);
@@ -213,12 +213,12 @@ async fn an_orderly_stop_and_a_new_start_keep_everything() {
 }
 
 #[test]
-fn the_checker_notices_what_it_is_there_for() {
+fn the_ledger_detects_lost_duplicate_wrong_and_phantom_samples() {
     let mut ledger = Ledger::default();
     for t in [1000, 2000] {
-        ledger.note(3, t, Outcome::Acknowledged);
+        ledger.note(3, t, AckStatus::Acknowledged);
     }
-    ledger.note(3, 3000, Outcome::Unknown);
+    ledger.note(3, 3000, AckStatus::Unknown);
     let point = |t: i64, value: f64| json!([t as f64 / 1000.0, value.to_string()]);
     let good = |t: i64| point(t, value_of(3, t));
     let matrix = |values: Vec<serde_json::Value>| json!([{"metric": {"series": "3"}, "values": values}]);
@@ -231,7 +231,7 @@ fn the_checker_notices_what_it_is_there_for() {
         (matrix(vec![good(1000), good(2000), good(4000)]), "never sent"),
         (json!([]), "lost"),
     ] {
-        let said = ledger.compare(&bad).unwrap_err();
-        assert!(said.contains(wrong), "{said}");
+        let message = ledger.compare(&bad).unwrap_err();
+        assert!(message.contains(wrong), "{message}");
     }
 }

@@ -31,12 +31,12 @@ async fn value(api: &Api, tenant: &str, query: &str) -> String {
     let headers = [("Content-Type", "application/x-www-form-urlencoded"), ("X-Scope-OrgID", tenant)];
     let (status, text) = api.post("/api/v1/query", &headers, form.into_bytes()).await.unwrap();
     assert_eq!(status, 200, "{text}");
-    let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
-    answer["data"]["result"][0]["value"][1].as_str().unwrap_or("none").to_owned()
+    let response: serde_json::Value = serde_json::from_str(&text).unwrap();
+    response["data"]["result"][0]["value"][1].as_str().unwrap_or("none").to_owned()
 }
 
 /// Waits until every node reports the protocol level that enables cluster-wide lateness checks.
-async fn agree(cluster: &Cluster) {
+async fn wait_for_protocol_level(cluster: &Cluster) {
     for api in cluster.apis() {
         until("all nodes to announce their level", Duration::from_secs(30), async || {
             let (_, text) = api.get("/api/v1/cluster").await.ok()?;
@@ -49,10 +49,10 @@ async fn agree(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_judges_alike() {
+async fn all_nodes_enforce_lateness_and_series_limits_identically() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), 3, SETTINGS).await;
-    agree(&cluster).await;
+    wait_for_protocol_level(&cluster).await;
     let (apis, now) = (cluster.apis(), now_ms() / 1000 * 1000 - 1000);
 
     // Write a new tenant's history through each node in turn, and read it back.
@@ -89,18 +89,18 @@ async fn every_node_judges_alike() {
         !refused.is_empty() && [&a, &b, &c].iter().all(|(status, _)| [204, 400].contains(status)),
         "{a:?} {b:?} {c:?}"
     );
-    let said = "limit of 1000 active series (limits.max_global_series_per_user) reached by many{";
-    assert!(refused.iter().all(|text| text.contains(said)), "{refused:?}");
+    let expected = "limit of 1000 active series (limits.max_global_series_per_user) reached by many{";
+    assert!(refused.iter().all(|text| text.contains(expected)), "{refused:?}");
     assert_eq!(value(&apis[0], "limited", "count(many)").await, "1000", "{a:?} {b:?} {c:?}");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_judges_the_last_hour_alike_without_a_window() {
+async fn all_nodes_treat_recent_samples_identically_without_a_window() {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("shards", "4"), ("limits-out-of-order-time-window", "0s")];
     let cluster = Cluster::start(dir.path(), 3, &settings).await;
-    agree(&cluster).await;
+    wait_for_protocol_level(&cluster).await;
     let (apis, now) = (cluster.apis(), now_ms() / 1000 * 1000 - 1000);
     for n in 0..apis.len() {
         let (one, other, tenant) = (&apis[n], &apis[(n + 1) % apis.len()], format!("live-{n}"));

@@ -9,16 +9,16 @@ use std::process::{Command, Output};
 
 use support::node::Setup;
 use support::now_ms;
-use support::writer::{Ledger, Outcome};
+use support::writer::{AckStatus, Ledger};
 
 const METRIC: &str = "log_test";
 const SERIES: usize = 20;
 /// The number of write requests.
 const ROUNDS: i64 = 300;
 
-fn log(data_dir: &Path, what: &str) -> Output {
+fn log(data_dir: &Path, subcommand: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
-    command.args(["log", what, "--data-dir"]).arg(data_dir).output().unwrap()
+    command.args(["log", subcommand, "--data-dir"]).arg(data_dir).output().unwrap()
 }
 
 fn segments(data_dir: &Path) -> Vec<PathBuf> {
@@ -35,7 +35,7 @@ async fn found(api: &support::http::Api, from: i64, to: i64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
+async fn a_single_node_recovers_the_intact_entries_of_a_damaged_log() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("shards", "2").flag("raft-segment-bytes", "64KiB");
     let data_dir = dir.path().join("data");
@@ -49,8 +49,8 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
         }
     }
     node.program.kill9();
-    let whole = log(&data_dir, "check");
-    assert!(whole.status.success() && String::from_utf8_lossy(&whole.stdout).starts_with("the log is intact"));
+    let intact = log(&data_dir, "check");
+    assert!(intact.status.success() && String::from_utf8_lossy(&intact.stdout).starts_with("the log is intact"));
 
     let files = segments(&data_dir);
     assert!(files.len() > 2, "{files:?}");
@@ -58,8 +58,8 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     let mut bytes = std::fs::read(file).unwrap();
     bytes[sector].fill(0xa5);
     std::fs::write(file, bytes).unwrap();
-    let said = setup.fails().await;
-    assert!(said.contains("metrolith log check --data-dir"), "{said}");
+    let message = setup.fails().await;
+    assert!(message.contains("metrolith log check --data-dir"), "{message}");
     let checked = log(&data_dir, "check");
     let (out, err) = (String::from_utf8(checked.stdout).unwrap(), String::from_utf8(checked.stderr).unwrap());
     assert_eq!(checked.status.code(), Some(1), "{out}{err}");
@@ -85,9 +85,9 @@ async fn a_node_that_is_alone_goes_on_with_what_is_whole_of_a_damaged_log() {
     assert!(found(&node.api, base, base + ROUNDS * 1000).await >= left);
     let found = node.api.instant(&format!("{METRIC}[{}ms]", ROUNDS * 1000), base + ROUNDS * 1000).await.unwrap();
     // Some samples are lost, but none has a wrong value.
-    (0..ROUNDS).for_each(|round| (0..SERIES).for_each(|s| ledger.note(s, base + round * 1000, Outcome::Unknown)));
+    (0..ROUNDS).for_each(|round| (0..SERIES).for_each(|s| ledger.note(s, base + round * 1000, AckStatus::Unknown)));
     ledger.compare(&found).unwrap();
     node.stop().await;
-    let whole = log(&data_dir, "check");
-    assert!(whole.status.success(), "{whole:?}");
+    let intact = log(&data_dir, "check");
+    assert!(intact.status.success(), "{intact:?}");
 }

@@ -17,8 +17,8 @@ const METRIC: &str = "moved";
 const SHARDS: &[(&str, &str)] = &[("shards", "4"), ("flush-check-interval", "500ms")];
 
 /// Retries the removal of a node until it succeeds.
-async fn removed(api: &Api, what: &str) {
-    let remove = format!("/api/v1/admin/cluster/remove?{what}");
+async fn removed(api: &Api, parameters: &str) {
+    let remove = format!("/api/v1/admin/cluster/remove?{parameters}");
     until("the node to be removed", Duration::from_secs(120), || async {
         let (status, _) = api.post(&remove, &[], Vec::new()).await.ok()?;
         (status == 204).then_some(())
@@ -35,8 +35,8 @@ async fn nodes_that_have_all_moved_find_each_other_by_their_new_list() {
     let all = cluster.running();
     all.iter().for_each(|n| cluster.kill9(*n));
     cluster.move_all();
-    cluster.start_all_again(&all).await;
-    cluster.at_rest().await;
+    cluster.restart_all(&all).await;
+    cluster.wait_until_converged().await;
     for api in cluster.apis() {
         ledger.check(&api, METRIC, t, t).await.unwrap();
     }
@@ -44,13 +44,13 @@ async fn nodes_that_have_all_moved_find_each_other_by_their_new_list() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_of_no_use_to_the_cluster_ends_and_says_why() {
+async fn a_removed_or_foreign_node_exits_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     cluster.kill9(2);
     // A node configured with a name already in use keeps its old name.
     cluster.set(2, "node-name", "n1");
-    cluster.start_again(2).await;
+    cluster.restart(2).await;
     let log = || std::fs::read_to_string(cluster.setup(2).dir.join("metrolith.log")).unwrap();
     until("the name to be refused", Duration::from_secs(60), || async {
         log().contains("the cluster refused this node's name").then_some(())
@@ -59,15 +59,15 @@ async fn a_node_that_is_of_no_use_to_the_cluster_ends_and_says_why() {
     cluster.kill9(2);
     cluster.set(2, "node-name", "n2");
     let api = &cluster.apis()[0];
-    let (status, said) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
-    assert!(status == 400 && said.contains("start"), "removal must preserve the quorum: {status} {said}");
-    cluster.start_again(2).await;
-    cluster.at_rest().await;
+    let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
+    assert!(status == 400 && message.contains("start"), "removal must preserve the quorum: {status} {message}");
+    cluster.restart(2).await;
+    cluster.wait_until_converged().await;
 
     // A running node that is removed transfers its leaderships.
-    let (status, said) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
+    let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
     let left = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
-    assert!(status == 400 && said.contains(left) && said.contains("fewer_copies=true"), "{status} {said}");
+    assert!(status == 400 && message.contains(left) && message.contains("fewer_copies=true"), "{status} {message}");
     removed(&cluster.apis()[0], "node=n2&force=true&fewer_copies=true").await;
     let t = now_ms() - 60_000;
     until("all series to have a leader elsewhere", Duration::from_secs(30), || async {
@@ -76,20 +76,20 @@ async fn a_node_that_is_of_no_use_to_the_cluster_ends_and_says_why() {
     })
     .await;
     cluster.stop(2).await;
-    let said = cluster.setup(2).fails().await;
-    assert!(said.contains("does not take this node back") && said.contains("empty data directory"), "{said}");
+    let message = cluster.setup(2).fails().await;
+    assert!(message.contains("does not take this node back") && message.contains("empty data directory"), "{message}");
 
     let alone = dir.path().join("alone");
     std::fs::create_dir(&alone).unwrap();
     let alone = Setup::new(&alone);
     alone.start().await.stop().await;
-    let said = alone.flag("join", &cluster.setup(0).grpc()).fails().await;
-    assert!(said.contains("setting join") && said.contains("this node is alone in cluster"), "{said}");
+    let message = alone.flag("join", &cluster.setup(0).grpc()).fails().await;
+    assert!(message.contains("setting join") && message.contains("this node is alone in cluster"), "{message}");
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_goes_on_without_what_only_a_lost_node_had() {
+async fn a_cluster_continues_after_losing_the_only_replica_of_a_shard() {
     let dir = tempfile::tempdir().unwrap();
     // Two nodes have one copy of everything.
     let mut cluster = Cluster::start(dir.path(), 2, SHARDS).await;
@@ -98,15 +98,15 @@ async fn a_cluster_goes_on_without_what_only_a_lost_node_had() {
         (status["nodes"][1]["replicas"].as_u64()? > 0).then_some(())
     })
     .await;
-    cluster.at_rest().await;
+    cluster.wait_until_converged().await;
     let (api, t) = (cluster.apis()[0].clone(), now_ms() - 60_000);
     let mut before = Ledger::default();
     assert!(before.write(&api, METRIC, 0..50, t).await);
     cluster.kill9(1);
-    let (status, said) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
-    assert!(status == 400 && said.contains("lose_data"), "{status} {said}");
+    let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
+    assert!(status == 400 && message.contains("lose_data"), "{status} {message}");
     removed(&api, "node=n1&force=true&lose_data=true").await;
-    cluster.at_rest().await;
+    cluster.wait_until_converged().await;
     let mut after = Ledger::default();
     assert!(after.write(&api, METRIC, 0..50, t + 15_000).await, "all series have a shard");
     after.check(&api, METRIC, t + 15_000, t + 15_000).await.unwrap();
@@ -114,7 +114,7 @@ async fn a_cluster_goes_on_without_what_only_a_lost_node_had() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_new_disk_is_ready_when_no_shard_counts_on_the_old_one() {
+async fn a_node_with_a_new_disk_is_ready_only_once_its_old_replicas_are_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 4, SHARDS).await;
     let (mut ledger, t) = (Ledger::default(), now_ms() - 60_000);
@@ -123,7 +123,7 @@ async fn a_node_with_a_new_disk_is_ready_when_no_shard_counts_on_the_old_one() {
     for n in [1, 2, 3] {
         cluster.kill9(n);
         std::fs::remove_dir_all(cluster.setup(n).dir.join("data")).unwrap();
-        cluster.start_again(n).await;
+        cluster.restart(n).await;
         for (at, api) in cluster.apis().iter().enumerate() {
             let status: Value = serde_json::from_str(&api.get("/api/v1/cluster").await.unwrap().1).unwrap();
             let nodes = || status["data"]["nodes"].as_array().unwrap().iter();
@@ -131,8 +131,9 @@ async fn a_node_with_a_new_disk_is_ready_when_no_shard_counts_on_the_old_one() {
             let lost: Vec<&Value> = nodes().filter(is_lost).map(|node| &node["id"]).collect();
             assert_eq!(lost.len(), n, "{status}");
             // Check only the groups that this node leads; its view of the others may lag.
-            let asked = &nodes().find(|node| node["name"] == format!("n{at}")).unwrap()["id"];
-            for group in status["data"]["groups"].as_array().unwrap().iter().filter(|group| group["leader"] == *asked) {
+            let node_id = &nodes().find(|node| node["name"] == format!("n{at}")).unwrap()["id"];
+            for group in status["data"]["groups"].as_array().unwrap().iter().filter(|group| group["leader"] == *node_id)
+            {
                 let members = group["members"].as_array().into_iter().flatten();
                 let on_lost = members.filter(|member| lost.contains(&&member["node"])).count();
                 assert_eq!(on_lost, 0, "ready, but a group has a member on a lost disk: {group}");

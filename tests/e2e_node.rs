@@ -42,14 +42,14 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
 }
 
 /// Metrics that exist only with TLS, with a table modified by another tool, or with HA pairs.
-const ONLY_SOMETIMES: [&str; 3] = [
+const CONDITIONAL_METRICS: [&str; 3] = [
     "metrolith_grpc_certificate_expiry_timestamp_seconds",
     "metrolith_catalog_blocked_versions",
     "metrolith_ha_elected_replica_timestamp_seconds",
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_for_machines_answer() {
+async fn health_pages_respond_and_documented_metrics_exist() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = busy_node(&Setup::new(dir.path())).await;
     for page in ["/-/ready", "/-/healthy", "/ready"] {
@@ -63,7 +63,7 @@ async fn pages_for_machines_answer() {
     }
     for document in ["docs/operations.md", "README.md"] {
         let named = metrics_in(&std::fs::read_to_string(root().join(document)).unwrap());
-        for name in named.into_iter().filter(|name| !ONLY_SOMETIMES.contains(&name.as_str())) {
+        for name in named.into_iter().filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str())) {
             assert!(
                 names.contains(&name.as_str()),
                 "{document} names {name}, /metrics does not:\n{}",
@@ -104,38 +104,38 @@ fn metrics_in(document: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_query_command_shows_answers_in_every_form() {
+async fn the_query_command_prints_every_format() {
     let dir = tempfile::tempdir().unwrap();
     let (node, base) = busy_node(&Setup::new(dir.path())).await;
     let url = node.api.url.clone();
     let at = format!("{}", (base + 19 * 15_000) / 1000 + 1);
-    let ask = |more: &[&str]| metrolith(&[&["query", "--url", &url], more].concat());
+    let run_query = |more: &[&str]| metrolith(&[&["query", "--url", &url], more].concat());
 
-    let table = ask(&["--time", &at, "count(busy)"]);
+    let table = run_query(&["--time", &at, "count(busy)"]);
     assert_eq!(text(&table.stdout), "VALUE\n5\n", "{}", text(&table.stderr));
-    let csv = ask(&["--time", &at, "--format", "csv", "sum(busy > bool 0)"]);
+    let csv = run_query(&["--time", &at, "--format", "csv", "sum(busy > bool 0)"]);
     assert!(
         text(&csv.stdout).starts_with("time,value\n") && text(&csv.stdout).ends_with(",5\n"),
         "{}",
         text(&csv.stdout)
     );
     let start = format!("{}", base / 1000);
-    let plot = ask(&["--start", &start, "--end", &at, "--step", "15s", "--format", "plot", "busy"]);
+    let plot = run_query(&["--start", &start, "--end", &at, "--step", "15s", "--format", "plot", "busy"]);
     assert!(text(&plot.stdout).contains("busy{series=\"0\"}"), "{}{}", text(&plot.stdout), text(&plot.stderr));
-    let json = ask(&["--time", &at, "--format", "json", "busy"]);
+    let json = run_query(&["--time", &at, "--format", "json", "busy"]);
     let data: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(data["result"].as_array().unwrap().len(), 5);
 
-    let wrong = ask(&["sum("]);
+    let wrong = run_query(&["sum("]);
     assert_eq!(wrong.status.code(), Some(1));
     assert!(text(&wrong.stderr).contains("parse error"), "{}", text(&wrong.stderr));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newcomer_finds_the_nodes_own_metrics() {
+async fn self_monitoring_is_enabled_by_default() {
     let dir = tempfile::tempdir().unwrap();
-    let setup = Setup::watching_itself(dir.path());
+    let setup = Setup::with_self_monitoring(dir.path());
     let node = setup.start().await;
     until("the node's own metrics", Duration::from_secs(60), || async {
         // `instance` is the node name, because nodes on different hosts may have the same listen address.
@@ -148,7 +148,7 @@ async fn a_newcomer_finds_the_nodes_own_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_cluster_gets_a_bucket_only_when_somebody_gives_it_away() {
+async fn a_second_cluster_can_use_a_bucket_only_after_its_marker_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let bucket = dir.path().join("bucket");
     let url = format!("file://{}", bucket.display());
@@ -167,8 +167,8 @@ async fn a_second_cluster_gets_a_bucket_only_when_somebody_gives_it_away() {
     for _ in 0..2 {
         let refused = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &anywhere].concat());
         assert_eq!(refused.status.code(), Some(1));
-        let said = text(&refused.stderr);
-        assert!(said.contains("belongs to cluster") && said.contains("remove _metrolith/cluster"), "{said}");
+        let message = text(&refused.stderr);
+        assert!(message.contains("belongs to cluster") && message.contains("remove _metrolith/cluster"), "{message}");
     }
     // The rejected node can still join the first cluster.
     let joined = second.flag("join", &first.grpc()).start().await;
@@ -182,27 +182,27 @@ async fn a_second_cluster_gets_a_bucket_only_when_somebody_gives_it_away() {
 }
 
 #[test]
-fn a_wrong_configuration_ends_with_code_2_and_says_what_to_write() {
+fn an_invalid_configuration_exits_with_code_2_and_a_suggestion() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("metrolith.yaml");
     std::fs::write(&file, "data_dir: x\nquery:\n  time_out: 5s\n").unwrap();
     for command in [&["serve", "--config"][..], &["config", "check"]] {
         let out = metrolith(&[command, &[file.to_str().unwrap()]].concat());
         assert_eq!(out.status.code(), Some(2), "{command:?}");
-        let said = text(&out.stderr);
-        assert!(said.contains("line 3") && said.contains("did you mean \"query.timeout\"?"), "{said}");
+        let message = text(&out.stderr);
+        assert!(message.contains("line 3") && message.contains("did you mean \"query.timeout\"?"), "{message}");
     }
 }
 
 #[test]
-fn a_server_that_is_away_is_named() {
+fn the_error_names_an_unreachable_server() {
     let out = metrolith(&["query", "--url", "http://127.0.0.1:1", "up"]);
     assert_eq!(out.status.code(), Some(1));
     assert!(text(&out.stderr).contains("asking http://127.0.0.1:1/api/v1/query"), "{}", text(&out.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_connections_than_files_end_nothing() {
+async fn a_node_survives_more_connections_than_its_file_limit_allows() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).with_files(1100);
     let mut node = setup.start().await;
@@ -216,15 +216,15 @@ async fn more_connections_than_files_end_nothing() {
         open.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
     // The last connections get a 503; an accepted one would receive nothing.
-    let mut said = String::new();
+    let mut message = String::new();
     let last = open.last_mut().unwrap();
-    tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut said)).await.unwrap().unwrap();
-    assert!(said.starts_with("HTTP/1.1 503") && said.contains("Retry-After"), "{said}");
+    tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut message)).await.unwrap().unwrap();
+    assert!(message.starts_with("HTTP/1.1 503") && message.contains("Retry-After"), "{message}");
     assert_eq!(send(&node.api, encode(&row(t + 1000))).await.unwrap().0, 204);
     drop(open);
-    let asked = || async { Api::new(&node.api.url).instant("count_over_time(up[5m])", t + 2000).await.ok() };
-    let answer = until("a new client to be served", Duration::from_secs(30), asked).await;
-    assert_eq!(answer[0]["value"][1], "2");
+    let poll = || async { Api::new(&node.api.url).instant("count_over_time(up[5m])", t + 2000).await.ok() };
+    let result = until("a new client to be served", Duration::from_secs(30), poll).await;
+    assert_eq!(result[0]["value"][1], "2");
     node.program.ready(&format!("{}/-/ready", node.api.url), Duration::from_secs(30)).await;
     assert!(node.program.log().contains("refused a connection"));
     node.stop().await;

@@ -30,11 +30,11 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
         (write(&node.api, "a", now - 4000, 0.0).await == 204).then_some(())
     })
     .await;
-    let mut answers = Vec::new();
+    let mut statuses = Vec::new();
     for (replica, t, value) in [("a", now - 3000, 1.0), ("b", now - 2500, 2.0), ("a", now - 2000, 3.0)] {
-        answers.push(write(&node.api, replica, t, value).await);
+        statuses.push(write(&node.api, replica, t, value).await);
     }
-    assert_eq!(answers, [204; 3]);
+    assert_eq!(statuses, [204; 3]);
     node.stop().await;
     // The election survives a restart.
     let node = setup.start().await;

@@ -12,16 +12,16 @@ mod support;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use prometheus_2_42::compare::{Way, judge};
+use prometheus_2_42::compare::{QueryMode, check_responses};
 use prometheus_2_42::data;
-use prometheus_2_42::questions::{self, Mark, Question};
+use prometheus_2_42::questions::{self, Mark, MarkedQuery};
 use support::http::Api;
 use support::node::Setup;
 use support::prometheus::RemoteWrite;
 use support::{missing, now_ms, prometheus, until, writer};
 
 /// The evaluation times, in milliseconds.
-struct Moment {
+struct EvalTimes {
     start: i64,
     end: i64,
     step: i64,
@@ -30,20 +30,20 @@ struct Moment {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_what_prometheus_answers() {
-    answers_alike(1).await;
+async fn results_match_prometheus() {
+    compare_scrapes(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_what_prometheus_answers_when_sent_by_remote_write_2() {
+async fn results_match_prometheus_with_remote_write_2() {
     match prometheus::newest_remote_write() {
-        Some(2) => answers_alike(2).await,
+        Some(2) => compare_scrapes(2).await,
         Some(_) => println!("skipped, this Prometheus is too old to send remote write 2.0"),
         None => {}
     }
 }
 
-async fn answers_alike(version: u32) {
+async fn compare_scrapes(version: u32) {
     let dir = tempfile::tempdir().unwrap();
     let Some((_exporter, target)) = prometheus::node_exporter(dir.path()).await else { return };
     let node = Setup::new(dir.path()).start().await;
@@ -58,13 +58,13 @@ async fn answers_alike(version: u32) {
     .await;
     scraper.program.terminate(Duration::from_secs(60)).await;
     let Some(reference) = prometheus::start(dir.path(), &[], None).await else { return };
-    let moment = settle(&node.api).await;
-    ask_both(&node.api, &reference.api, &questions::read("scrapes.txt"), &moment).await;
+    let times = settle(&node.api).await;
+    compare_queries(&node.api, &reference.api, &questions::read("scrapes.txt"), &times).await;
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_every_question_of_the_dialect_of_2_42_as_it_does_or_differs_as_declared() {
+async fn results_match_prometheus_2_42_or_differ_as_declared() {
     match prometheus::version() {
         Some((2, 42)) => {}
         Some(_) => return missing("prometheus 2.42"),
@@ -78,25 +78,25 @@ async fn answers_every_question_of_the_dialect_of_2_42_as_it_does_or_differs_as_
         let (status, text) = writer::send(api, body.clone()).await.unwrap();
         assert!((200..300).contains(&status), "{} returned {status}: {text}", api.url);
     }
-    let moment = Moment { start: data::START, end: data::END, step: data::STEP, at: data::NOW };
-    ask_both(&node.api, &reference.api, &questions::read("synthetic.txt"), &moment).await;
+    let times = EvalTimes { start: data::START, end: data::END, step: data::STEP, at: data::NOW };
+    compare_queries(&node.api, &reference.api, &questions::read("synthetic.txt"), &times).await;
     node.stop().await;
 }
 
-async fn ask_both(ours: &Api, theirs: &Api, questions: &[Question], moment: &Moment) {
-    let Moment { start, end, step, at } = *moment;
+async fn compare_queries(ours: &Api, theirs: &Api, questions: &[MarkedQuery], times: &EvalTimes) {
+    let EvalTimes { start, end, step, at } = *times;
     let mut wrong = Vec::new();
-    for Question { query, mark } in questions {
-        let answers = (ours.data_at(query, at).await.unwrap(), theirs.data_at(query, at).await.unwrap());
-        if let Some(what) = judge(mark, Way::Instant, &answers.0, &answers.1) {
-            wrong.push(format!("{query}\n    at {at}: {what}"));
+    for MarkedQuery { query, mark } in questions {
+        let responses = (ours.data_at(query, at).await.unwrap(), theirs.data_at(query, at).await.unwrap());
+        if let Some(problem) = check_responses(mark, QueryMode::Instant, &responses.0, &responses.1) {
+            wrong.push(format!("{query}\n    at {at}: {problem}"));
         }
-        let answers = (
+        let responses = (
             ours.data_over(query, start, end, step).await.unwrap(),
             theirs.data_over(query, start, end, step).await.unwrap(),
         );
-        if let Some(what) = judge(mark, Way::Range, &answers.0, &answers.1) {
-            wrong.push(format!("{query}\n    from {start} to {end}: {what}"));
+        if let Some(problem) = check_responses(mark, QueryMode::Range, &responses.0, &responses.1) {
+            wrong.push(format!("{query}\n    from {start} to {end}: {problem}"));
         }
     }
     assert!(wrong.is_empty(), "{} results are not as declared:\n{}", wrong.len(), wrong.join("\n"));
@@ -109,7 +109,7 @@ async fn ask_both(ours: &Api, theirs: &Api, questions: &[Question], moment: &Mom
 ///
 /// Debian's Prometheus includes the left edge of a range and current versions do not. So the times are never a whole
 /// number of seconds away from a scrape.
-async fn settle(api: &Api) -> Moment {
+async fn settle(api: &Api) -> EvalTimes {
     let found = api.instant("timestamp(up)", now_ms()).await.unwrap();
     let newest: Vec<i64> = found
         .as_array()
@@ -120,7 +120,7 @@ async fn settle(api: &Api) -> Moment {
     let last = *newest.iter().min().unwrap();
     let off_beat = |t: &i64| newest.iter().all(|n| (t - n).rem_euclid(1000) > 20 && (n - t).rem_euclid(1000) > 20);
     let end = (last - 1000..last).rev().find(off_beat).unwrap();
-    Moment { start: end - 6000, end, step: 1000, at: end }
+    EvalTimes { start: end - 6000, end, step: 1000, at: end }
 }
 
 /// The functions, aggregations and operators of Prometheus 2.42.
@@ -135,7 +135,7 @@ const OPERATORS: &str =
     "+ - * / % ^ == != > < >= <= and or unless atan2 bool on ignoring group_left group_right offset @";
 
 #[test]
-fn the_questions_cover_the_language() {
+fn the_queries_cover_the_language() {
     let questions = questions::read("synthetic.txt");
     assert!(questions.len() >= 300, "{} queries", questions.len());
     let text = questions.iter().map(|q| format!(" {} ", q.query)).collect::<String>();
@@ -148,7 +148,7 @@ fn the_questions_cover_the_language() {
 }
 
 #[test]
-fn every_difference_is_explained_and_every_explanation_has_a_question() {
+fn every_difference_has_documentation_and_a_query() {
     let questions = [questions::read("synthetic.txt"), questions::read("scrapes.txt")].concat();
     let names: BTreeSet<String> = questions
         .iter()

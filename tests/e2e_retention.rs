@@ -26,8 +26,8 @@ async fn count(api: &Api, tenant: &str) -> u64 {
     let headers = [("Content-Type", "application/x-www-form-urlencoded"), ("X-Scope-OrgID", tenant)];
     let (status, text) = api.post("/api/v1/query", &headers, form.into_bytes()).await.unwrap();
     assert_eq!(status, 200, "{text}");
-    let answer: serde_json::Value = serde_json::from_str(&text).unwrap();
-    answer["data"]["result"][0]["value"][1].as_str().unwrap_or("0").parse().unwrap()
+    let response: serde_json::Value = serde_json::from_str(&text).unwrap();
+    response["data"]["result"][0]["value"][1].as_str().unwrap_or("0").parse().unwrap()
 }
 
 async fn reload(api: &Api, file: &Path, text: &str) -> (u16, String) {
@@ -51,8 +51,8 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     api.flush().await;
 
     let text = "query: {timeout: 50s}\nlimits: {retention: 30d}\noverrides:\n  year: {compactor_blocks_retention_period: 1y}\n";
-    let (status, said) = reload(api, &file, text).await;
-    assert_eq!(status, 200, "{said}");
+    let (status, message) = reload(api, &file, text).await;
+    assert_eq!(status, 200, "{message}");
     let (_, config) = api.get("/config").await.unwrap();
     assert!(config.contains(&format!("  retention: 30d # {}:2\n", file.display())), "{config}");
     assert!(config.contains("  timeout: 1m # ") && node.program.log().contains("settings=query.timeout"), "{config}");
@@ -62,15 +62,15 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     // Thirty daily samples remain, plus those that share a four-week block with the oldest of them.
     assert!((30..=57).contains(&left), "{left}");
     assert_eq!(count(api, "year").await, 200);
-    let (status, said) = write(api, "month", &[now - 31 * DAY]).await;
-    assert!(status == 400 && said.contains("is older than 30d (limits.retention)"), "{status} {said}");
+    let (status, message) = write(api, "month", &[now - 31 * DAY]).await;
+    assert!(status == 400 && message.contains("is older than 30d (limits.retention)"), "{status} {message}");
 
     // New blocks are now short enough to be deleted as their samples expire.
     assert_eq!(write(api, "new", &days[days.len() - 29..]).await.0, 204);
     assert!(node.program.log().contains("tenant=new samples=27 blocks=27"), "{}", node.program.log());
 
-    let (status, said) = reload(api, &file, "limits:\n  retention: 5m\n").await;
-    assert!(status == 500 && said.contains("line 2: limits.retention: must be 0s"), "{status} {said}");
+    let (status, message) = reload(api, &file, "limits:\n  retention: 5m\n").await;
+    assert!(status == 500 && message.contains("line 2: limits.retention: must be 0s"), "{status} {message}");
     assert!(api.get("/config").await.unwrap().1.contains("  retention: 30d # "));
     node.stop().await;
 }

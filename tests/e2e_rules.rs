@@ -31,7 +31,7 @@ const GROUPS: usize = 12;
 const INTERVAL_MS: i64 = 2_000;
 /// The default length of the kill phase, and the interval between kills.
 const SECONDS: u64 = 24;
-const PAUSE: Duration = Duration::from_secs(8);
+const KILL_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Returns the rule file. The rules record the evaluation time, so no two slots give the same value.
 fn rules() -> String {
@@ -46,9 +46,9 @@ fn rules() -> String {
 
 /// A mock Alertmanager that records the alerts it receives.
 #[derive(Clone, Default)]
-struct Receiver(Arc<Mutex<Vec<Value>>>);
+struct MockAlertmanager(Arc<Mutex<Vec<Value>>>);
 
-impl Receiver {
+impl MockAlertmanager {
     async fn start() -> (Self, String) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (this, address) = (Self::default(), listener.local_addr().unwrap());
@@ -61,18 +61,18 @@ impl Receiver {
     }
 
     /// Returns the distinct pairs of start time and resolved flag, by alert name.
-    fn told(&self) -> BTreeMap<String, Vec<(String, bool)>> {
-        let mut told: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
+    fn received(&self) -> BTreeMap<String, Vec<(String, bool)>> {
+        let mut received: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
         for alert in self.0.lock().iter() {
             let text = |value: &Value| value.as_str().unwrap().to_owned();
             let ended = text(&alert["endsAt"]).parse::<jiff::Timestamp>().unwrap().as_millisecond() <= now_ms();
             let one = (text(&alert["startsAt"]), ended);
-            let all = told.entry(text(&alert["labels"]["alertname"])).or_default();
+            let all = received.entry(text(&alert["labels"]["alertname"])).or_default();
             if !all.contains(&one) {
                 all.push(one);
             }
         }
-        told
+        received
     }
 }
 
@@ -92,7 +92,7 @@ fn beat(apis: Vec<Api>, end: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
 }
 
 /// Returns the errors in a recorded series: each slot must have one sample, whose value is `factor` times its time.
-fn judge(name: &str, factor: f64, points: &[(i64, f64)]) -> Vec<String> {
+fn slot_errors(name: &str, factor: f64, points: &[(i64, f64)]) -> Vec<String> {
     let mut wrong = Vec::new();
     for pair in points.windows(2) {
         if pair[1].0 - pair[0].0 != INTERVAL_MS {
@@ -108,17 +108,17 @@ fn judge(name: &str, factor: f64, points: &[(i64, f64)]) -> Vec<String> {
 }
 
 #[test]
-fn the_judge_finds_what_is_wrong() {
+fn slot_errors_finds_missing_extra_and_wrong_samples() {
     let point = |slot: i64| (slot * INTERVAL_MS, (slot * INTERVAL_MS) as f64 / 1000.0);
-    assert!(judge("a", 1.0, &[point(1), point(2), point(3)]).is_empty());
-    assert_eq!(judge("a", 1.0, &[point(1), point(3)]).len(), 1, "a slot is missing");
-    assert_eq!(judge("a", 1.0, &[point(1), (INTERVAL_MS + 5, 2.005), point(2)]).len(), 2, "one too many");
-    assert_eq!(judge("a", 1.0, &[point(1), (2 * INTERVAL_MS, 2.0)]).len(), 1, "another evaluation's value");
+    assert!(slot_errors("a", 1.0, &[point(1), point(2), point(3)]).is_empty());
+    assert_eq!(slot_errors("a", 1.0, &[point(1), point(3)]).len(), 1, "a slot is missing");
+    assert_eq!(slot_errors("a", 1.0, &[point(1), (INTERVAL_MS + 5, 2.005), point(2)]).len(), 2, "one too many");
+    assert_eq!(slot_errors("a", 1.0, &[point(1), (2 * INTERVAL_MS, 2.0)]).len(), 1, "another evaluation's value");
 }
 
 async fn recorded(api: &Api, name: &str, seconds: u64) -> Vec<(i64, f64)> {
-    let answer = api.instant(&format!("{{__name__=\"{name}\"}}[{seconds}s]"), now_ms()).await.unwrap();
-    let points = answer[0]["values"].as_array().cloned().unwrap_or_default();
+    let response = api.instant(&format!("{{__name__=\"{name}\"}}[{seconds}s]"), now_ms()).await.unwrap();
+    let points = response[0]["values"].as_array().cloned().unwrap_or_default();
     let point = |point: &Value| {
         ((point[0].as_f64().unwrap() * 1000.0).round() as i64, point[1].as_str().unwrap().parse().unwrap())
     };
@@ -129,8 +129,8 @@ async fn recorded(api: &Api, name: &str, seconds: u64) -> Vec<(i64, f64)> {
 async fn caught_up(api: &Api) {
     until("rules to be evaluated", Duration::from_secs(60), || async {
         let (_, text) = api.get("/api/v1/rules").await.ok()?;
-        let answer: Value = serde_json::from_str(&text).ok()?;
-        let groups = answer["data"]["groups"].as_array()?;
+        let response: Value = serde_json::from_str(&text).ok()?;
+        let groups = response["data"]["groups"].as_array()?;
         let is_new = |group: &Value| {
             let last = group["lastEvaluation"].as_str()?.parse::<jiff::Timestamp>().ok()?;
             (now_ms() - last.as_millisecond() < 2 * INTERVAL_MS).then_some(())
@@ -143,7 +143,7 @@ async fn caught_up(api: &Api) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_slot_is_evaluated_once_while_nodes_die() {
     let dir = tempfile::tempdir().unwrap();
-    let (receiver, address) = Receiver::start().await;
+    let (receiver, address) = MockAlertmanager::start().await;
     std::fs::write(dir.path().join("rules.yml"), rules()).unwrap();
     let config = dir.path().join("metrolith.yml");
     let targets = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}\n");
@@ -158,9 +158,9 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
     let (clock, mut victim) = (SystemClock::new(), 0);
     while clock.monotonic() < Duration::from_secs(seconds) {
         cluster.kill9(victim);
-        tokio::time::sleep(PAUSE / 2).await;
-        cluster.start_again(victim).await;
-        tokio::time::sleep(PAUSE / 2).await;
+        tokio::time::sleep(KILL_INTERVAL / 2).await;
+        cluster.restart(victim).await;
+        tokio::time::sleep(KILL_INTERVAL / 2).await;
         victim = (victim + 1) % 3;
     }
     caught_up(&apis[0]).await;
@@ -173,14 +173,14 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
             let name = format!("{name}:{n}");
             let points = recorded(&apis[n % 3], &name, seconds).await;
             assert!(points.len() as i64 >= seconds as i64 * 1000 / INTERVAL_MS - 2, "{name}: {} samples", points.len());
-            wrong.extend(judge(&name, factor, &points));
+            wrong.extend(slot_errors(&name, factor, &points));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
-    let told = receiver.told();
-    assert_eq!(told.len(), GROUPS, "{told:?}");
-    for (alert, told) in told {
-        assert!(told.len() == 1 && !told[0].1, "{alert} must fire once and keep firing: {told:?}");
+    let received = receiver.received();
+    assert_eq!(received.len(), GROUPS, "{received:?}");
+    for (alert, received) in received {
+        assert!(received.len() == 1 && !received[0].1, "{alert} must fire once and keep firing: {received:?}");
     }
     cluster.stop_all().await;
 }
@@ -193,8 +193,8 @@ fn rules_command(api: &str, command: &str, file: &Path) -> (String, Option<i32>)
         run.arg(file);
     }
     let output = run.output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (String::from_utf8(said).unwrap().trim().to_owned(), output.status.code())
+    let printed = [output.stdout, output.stderr].concat();
+    (String::from_utf8(printed).unwrap().trim().to_owned(), output.status.code())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,8 +235,11 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
         (std::fs::read_to_string(&file).unwrap(), "rules: [{record: a, expr: 'sort_by_label(up, \"a\")'}]");
     std::fs::write(&file, format!("groups: [{{name: bad, {new}}}, {{name: new, rules: [{{record: a, expr: up}}]}}]\n"))
         .unwrap();
-    let (said, code) = rules_command(&url, "sync", &file);
-    assert!(said.starts_with("+ team/new\nteam/bad: ") && said.contains("is not enabled") && code == Some(1), "{said}");
+    let (printed, code) = rules_command(&url, "sync", &file);
+    assert!(
+        printed.starts_with("+ team/new\nteam/bad: ") && printed.contains("is not enabled") && code == Some(1),
+        "{printed}"
+    );
     assert_eq!(rules_command(&url, "ls", &file).0, "team/new: 1 rules\nteam/own: 1 rules");
     std::fs::write(&file, text).unwrap();
     assert_eq!(rules_command(&url, "sync", &file), ("- team/new".to_owned(), Some(0)));
@@ -245,17 +248,17 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
         let alerts: Value = serde_json::from_str(&text).ok()?;
         alerts[0].is_object().then(|| alerts[0].clone())
     };
-    let told = until("the alert to be sent", Duration::from_secs(30), shown).await;
-    assert_eq!(told["labels"], serde_json::json!({"alertname": "Up", "cluster": "c1", "severity": "page"}));
-    assert_eq!(told["annotations"]["summary"], "is 1");
-    let link = told["generatorURL"].as_str().unwrap().split_once("/graph").unwrap().1;
+    let received = until("the alert to be sent", Duration::from_secs(30), shown).await;
+    assert_eq!(received["labels"], serde_json::json!({"alertname": "Up", "cluster": "c1", "severity": "page"}));
+    assert_eq!(received["annotations"]["summary"], "is 1");
+    let link = received["generatorURL"].as_str().unwrap().split_once("/graph").unwrap().1;
     let (status, page) = api.get(&format!("/graph{link}")).await.unwrap();
     assert!(status == 200 && page.contains("vector(1) &gt; 0") && page.contains("1 of 1 series"), "{page}");
 
     let active = |api: Api| async move {
         let (_, text) = api.get("/api/v1/alerts").await.ok()?;
-        let answer: Value = serde_json::from_str(&text).ok()?;
-        let alert = &answer["data"]["alerts"][0];
+        let response: Value = serde_json::from_str(&text).ok()?;
+        let alert = &response["data"]["alerts"][0];
         alert["activeAt"].as_str().map(|at| (at.to_owned(), alert["state"].as_str().unwrap().to_owned()))
     };
     let before = active(api.clone()).await.unwrap();
@@ -270,8 +273,8 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     let started = now_ms();
     until("the rule to be evaluated again", Duration::from_secs(60), || async {
         let (_, text) = api.get("/api/v1/rules").await.ok()?;
-        let answer: Value = serde_json::from_str(&text).ok()?;
-        let last: jiff::Timestamp = answer["data"]["groups"][0]["lastEvaluation"].as_str()?.parse().ok()?;
+        let response: Value = serde_json::from_str(&text).ok()?;
+        let last: jiff::Timestamp = response["data"]["groups"][0]["lastEvaluation"].as_str()?.parse().ok()?;
         (last.as_millisecond() > started).then_some(())
     })
     .await;
@@ -307,8 +310,8 @@ async fn alerts_that_a_group_took_over_stay_when_it_is_set_again() {
     };
     let since = async || {
         let (_, text) = node.api.get("/api/v1/alerts").await.ok()?;
-        let answer: Value = serde_json::from_str(&text).ok()?;
-        Some(answer["data"]["alerts"][0]["activeAt"].as_str()?.to_owned())
+        let response: Value = serde_json::from_str(&text).ok()?;
+        Some(response["data"]["alerts"][0]["activeAt"].as_str()?.to_owned())
     };
     set("old", group("1s", "a")).await;
     let before = until("an alert", Duration::from_secs(30), since).await;
@@ -326,7 +329,7 @@ async fn alerts_that_a_group_took_over_stay_when_it_is_set_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_past_of_rules_is_recorded_once() {
+async fn rule_backfill_is_idempotent() {
     const MINUTE: i64 = 60_000;
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).start().await;
@@ -355,21 +358,21 @@ async fn the_past_of_rules_is_recorded_once() {
         let output = run.output().unwrap();
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap(), output.status.code())
     };
-    let (said, _, code) = backfill(&["--group", "other"]);
-    assert_eq!((said.as_str(), code), ("", Some(1)), "there is no such group");
+    let (printed, _, code) = backfill(&["--group", "other"]);
+    assert_eq!((printed.as_str(), code), ("", Some(1)), "there is no such group");
     for _ in 0..2 {
-        let (said, progress, code) = backfill(&["--namespace", "team"]);
-        assert!(code == Some(0) && said.contains(" samples stored, 0 refused"), "{said} {progress}");
+        let (printed, progress, code) = backfill(&["--namespace", "team"]);
+        assert!(code == Some(0) && printed.contains(" samples stored, 0 refused"), "{printed} {progress}");
         let count = |query: &str, t: i64| {
             let (api, query) = (node.api.clone(), query.to_owned());
             async move { api.instant(&query, t).await.unwrap()[0]["value"][1].as_str().unwrap_or("none").to_owned() }
         };
         // Counts are approximate, because the group's slots have their own offset.
-        for (name, wanted) in
+        for (name, expected) in
             [("zones", 4319), ("zones:last", 4319), ("by:zone{zone='a'}", 4319), ("by:zone{zone='b'}", 2880)]
         {
             let found: i64 = count(&format!("count_over_time({name}[3d])"), now).await.parse().unwrap();
-            assert!((wanted - 6..=wanted + 6).contains(&found), "{name}: {found}");
+            assert!((expected - 6..=expected + 6).contains(&found), "{name}: {found}");
         }
         let middle = gap.start + 600 * MINUTE;
         assert_eq!(count("zones", middle).await, "1");
@@ -393,22 +396,22 @@ async fn a_rule_fails_while_its_results_are_refused() {
         (rules_command(&node.api.url, "sync", &file).1 == Some(0)).then_some(())
     })
     .await;
-    let why = until("the rule to fail", Duration::from_secs(60), || async {
+    let last_error = until("the rule to fail", Duration::from_secs(60), || async {
         let (_, text) = node.api.get("/api/v1/rules").await.ok()?;
-        let answer: Value = serde_json::from_str(&text).ok()?;
-        let rule = &answer["data"]["groups"][0]["rules"][0];
+        let response: Value = serde_json::from_str(&text).ok()?;
+        let rule = &response["data"]["groups"][0]["rules"][0];
         (rule["health"] == "err").then(|| rule["lastError"].as_str().unwrap_or_default().to_owned())
     })
     .await;
-    assert!(why.contains("limit of 1 active series"), "{why}");
+    assert!(last_error.contains("limit of 1 active series"), "{last_error}");
     let one = "{record: more, expr: seen}";
     for (name, rules, limit) in
         [("g", format!("{one}, {one}"), "rules per rule group"), ("h", one.into(), "rule groups")]
     {
         std::fs::write(&file, format!("groups: [{{name: {name}, rules: [{rules}]}}]\n")).unwrap();
-        let (said, code) = rules_command(&node.api.url, "sync", &file);
-        let wanted = format!("per-user {limit} limit (limit: 1 actual: 2) exceeded");
-        assert!(code != Some(0) && said.contains(&wanted), "{said}");
+        let (printed, code) = rules_command(&node.api.url, "sync", &file);
+        let expected = format!("per-user {limit} limit (limit: 1 actual: 2) exceeded");
+        assert!(code != Some(0) && printed.contains(&expected), "{printed}");
     }
     node.stop().await;
 }
@@ -422,7 +425,7 @@ async fn rules_of_files_read_several_tenants() {
     let text = format!("groups: [{{name: g, interval: 1s, source_tenants: [a, b, a], rules: [{rules}]}}]\n");
     std::fs::write(&file, &text).unwrap();
     std::fs::create_dir_all(&data).unwrap();
-    let (told, address) = Receiver::start().await;
+    let (received, address) = MockAlertmanager::start().await;
     let config = dir.path().join("metrolith.yml");
     let alerting = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}\n");
     std::fs::write(&config, format!("rule_files: [all.yml]\n{alerting}")).unwrap();
@@ -437,28 +440,31 @@ async fn rules_of_files_read_several_tenants() {
     })
     .await;
     let shown = |one: &Value| format!("{} {}", one["metric"], one["value"][1].as_str().unwrap());
-    let wanted = [
+    let expected = [
         r#"{"__name__":"b","__tenant_id__":"b","host":"x"} 2"#,
         r#"{"__name__":"b","__tenant_id__":"b","host":"y"} 2"#,
         r#"{"__name__":"seen","__tenant_id__":"a"} 2"#,
         r#"{"__name__":"seen","__tenant_id__":"b"} 4"#,
     ];
-    assert_eq!(found.as_array().unwrap().iter().map(shown).collect::<Vec<_>>(), wanted);
+    assert_eq!(found.as_array().unwrap().iter().map(shown).collect::<Vec<_>>(), expected);
     until("an alert of each tenant", Duration::from_secs(30), || async {
-        let told = told.0.lock();
-        let has = |tenant: &str| told.iter().any(|alert| alert["labels"]["__tenant_id__"] == tenant);
+        let received = received.0.lock();
+        let has = |tenant: &str| received.iter().any(|alert| alert["labels"]["__tenant_id__"] == tenant);
         (has("a") && has("b")).then_some(())
     })
     .await;
-    let (said, code) = rules_command(&node.api.url, "sync", &file);
-    assert!(code != Some(0) && said.contains("only groups of the nodes' rule files may read other tenants"), "{said}");
+    let (printed, code) = rules_command(&node.api.url, "sync", &file);
+    assert!(
+        code != Some(0) && printed.contains("only groups of the nodes' rule files may read other tenants"),
+        "{printed}"
+    );
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_alert_ends_whose_rule_went_while_the_node_was_stopped() {
+async fn an_alert_resolves_if_its_rule_was_removed_while_the_node_was_stopped() {
     let dir = tempfile::tempdir().unwrap();
-    let (receiver, address) = Receiver::start().await;
+    let (receiver, address) = MockAlertmanager::start().await;
     let config = dir.path().join("metrolith.yml");
     let alerting = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}");
     std::fs::write(&config, format!("rule_files: [rules.yml]\n{alerting}\n")).unwrap();
@@ -473,15 +479,17 @@ async fn an_alert_ends_whose_rule_went_while_the_node_was_stopped() {
     let setup = Setup::new(&data).flag("config", config.to_str().unwrap());
     rules(&["Gone", "Stays"]);
     let node = setup.start().await;
-    until("both alerts to be sent", Duration::from_secs(30), || async { (receiver.told().len() == 2).then_some(()) })
-        .await;
+    until("both alerts to be sent", Duration::from_secs(30), || async {
+        (receiver.received().len() == 2).then_some(())
+    })
+    .await;
     node.stop().await;
     rules(&["Stays"]);
     let node = setup.start().await;
     until("the alert to be resolved", Duration::from_secs(30), || async {
-        receiver.told()["Gone"].iter().any(|(_, ended)| *ended).then_some(())
+        receiver.received()["Gone"].iter().any(|(_, ended)| *ended).then_some(())
     })
     .await;
-    assert!(receiver.told()["Stays"].iter().all(|(_, ended)| !ended), "{:?}", receiver.told());
+    assert!(receiver.received()["Stays"].iter().all(|(_, ended)| !ended), "{:?}", receiver.received());
     node.stop().await;
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 use serde_json::Value;
 use support::http::Api;
 use support::node::Setup;
-use support::s3::{Mood, S3};
+use support::s3::{S3, S3Behaviour};
 use support::writer::{encode, send};
 use support::{now_ms, python, root, until};
 
 const METRIC: &str = "room_temperature_celsius";
 const HOUR: i64 = 3_600_000;
-const WAIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes three hours of samples, every 15 s with jitter, for three rooms: decimals, full doubles and integers.
 async fn write_history(api: &Api, first_hour: i64) {
@@ -49,13 +49,13 @@ async fn by_promql(api: &Api, first_hour: i64) -> BTreeMap<String, f64> {
     values.iter().map(|p| (p[0].to_string(), number(&p[1]))).collect()
 }
 
-fn assert_equal(who: &str, found: &Value, expected: &BTreeMap<String, f64>) {
+fn assert_equal(reader: &str, found: &Value, expected: &BTreeMap<String, f64>) {
     let found: BTreeMap<String, f64> = serde_json::from_value(found.clone()).unwrap();
-    assert_eq!(found.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "hours of {who}");
+    assert_eq!(found.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "hours of {reader}");
     for (hour, avg) in expected {
         // The order of additions differs between readers, nothing else may.
         let difference = (found[hour] - avg).abs() / avg.abs();
-        assert!(difference < 1e-12, "{who} returns {} for {hour}, PromQL {avg}", found[hour]);
+        assert!(difference < 1e-12, "{reader} returns {} for {hour}, PromQL {avg}", found[hour]);
     }
 }
 
@@ -130,7 +130,7 @@ fn assert_others_cannot_write(python: &PathBuf, table: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_tools_read_a_table_and_are_refused_to_write_it() {
+async fn other_tools_can_read_a_table_but_not_write_it() {
     let Some(python) = python::find() else { return };
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h").start().await;
@@ -167,8 +167,8 @@ async fn count_by_promql(api: &Api, tenant: &str) -> u64 {
     let query = "query=sum(count_over_time({__name__=~\".%2B\"}[1d]))&time=2026-02-01T00:00:00Z";
     let (status, text) = api.post("/api/v1/query", &headers, query.into()).await.unwrap();
     assert_eq!(status, 200, "{text}");
-    let answer: Value = serde_json::from_str(&text).unwrap();
-    answer["data"]["result"][0]["value"][1].as_str().map_or(0, |n| n.parse().unwrap())
+    let response: Value = serde_json::from_str(&text).unwrap();
+    response["data"]["result"][0]["value"][1].as_str().map_or(0, |n| n.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,7 +180,7 @@ async fn tables_of_the_first_release_are_closed_to_other_writers_and_stay_readab
     assert_eq!(samples(&python, &anonymous), FIRST_RELEASE[0].2);
     let node = Setup::new(dir.path()).start().await;
     for (tenant, directory, expected) in FIRST_RELEASE {
-        until("the table's new protocol", WAIT, || async {
+        until("the table's new protocol", TIMEOUT, || async {
             let log = tables.join(directory).join("_delta_log");
             let entries = std::fs::read_dir(log).unwrap().map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
             let rules = br#""writerFeatures":["metrolith"]"#;
@@ -195,7 +195,7 @@ async fn tables_of_the_first_release_are_closed_to_other_writers_and_stay_readab
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_tool_wrote_into_a_table_is_named_and_taken_back() {
+async fn foreign_commits_to_a_table_are_reported_and_reverted() {
     let Some(python) = python::find() else { return };
     let dir = tempfile::tempdir().unwrap();
     let bucket = bucket_of_the_first_release(dir.path());
@@ -257,7 +257,7 @@ async fn looked_up(api: &Api, path: &str, at: i64) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recent_samples_are_read_after_a_restart_while_the_bucket_is_away() {
+async fn recent_samples_are_readable_after_a_restart_while_the_bucket_is_unavailable() {
     let dir = tempfile::tempdir().unwrap();
     let s3 = S3::start(&dir.path().join("s3")).await;
     let bucket = format!("s3://{}/history", s3.bucket);
@@ -278,8 +278,8 @@ async fn recent_samples_are_read_after_a_restart_while_the_bucket_is_away() {
     })
     .await;
 
-    for mood in [Mood::Refuses, Mood::Hangs] {
-        s3.answer(mood);
+    for behaviour in [S3Behaviour::Unavailable, S3Behaviour::Hangs] {
+        s3.set_behaviour(behaviour);
         node.program.kill9();
         node = setup.start().await;
         let found = node.api.instant("count({__name__=~'fresh|flushed'})", recent).await.unwrap();
@@ -294,7 +294,7 @@ async fn recent_samples_are_read_after_a_restart_while_the_bucket_is_away() {
         assert_eq!(refused.status, 503);
         assert!(refused.text.contains(&format!("bucket {bucket} cannot be read now: ")), "{}", refused.text);
     }
-    s3.answer(Mood::Well);
+    s3.set_behaviour(S3Behaviour::Healthy);
     let all = until("the bucket to be read again", Duration::from_secs(60), || async {
         node.api.instant("count(last_over_time({__name__=~'.+'}[1h]))", recent).await.ok()
     });

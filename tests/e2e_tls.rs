@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrolith::api::grpc::Waiting;
+use metrolith::api::grpc::PreJoinService;
 use metrolith::config::GrpcTls;
 use metrolith::env::Clock;
 use metrolith::env::clock::ManualClock;
@@ -29,16 +29,16 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::Server;
 
 /// The server name in all node certificates.
-const NODES: &str = "metrolith.internal";
+const SERVER_NAME: &str = "metrolith.internal";
 /// Allows for debug builds on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Authority {
+struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Authority {
+impl TestCa {
     fn new(name: &str) -> Self {
         let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
         params.distinguished_name.push(DnType::CommonName, name);
@@ -48,7 +48,7 @@ impl Authority {
     }
 
     /// Writes a certificate for `name`, valid until the end of `year`, its key and the CA certificate into `dir`.
-    fn give(&self, dir: &Path, name: &str, year: i32) -> GrpcTls {
+    fn issue(&self, dir: &Path, name: &str, year: i32) -> GrpcTls {
         let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::new([name.to_owned()]).unwrap());
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(year, 12, 31);
@@ -63,7 +63,7 @@ impl Authority {
             cert_file: write("cert.pem", &certificate),
             key_file: write("key.pem", &key.serialize_pem()),
             ca_file: write("ca.pem", &self.pem),
-            server_name: NODES.to_owned(),
+            server_name: SERVER_NAME.to_owned(),
         }
     }
 }
@@ -81,7 +81,7 @@ async fn open(settings: &GrpcTls, year: i32) -> Tls {
 async fn listen(tls: Option<&Tls>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let server = Server::builder().add_service(Waiting::new(|_: &JoinRequest| "heard".to_owned()).server());
+    let server = Server::builder().add_service(PreJoinService::new(|_: &JoinRequest| "heard".to_owned()).server());
     match tls.cloned() {
         Some(tls) => drop(tokio::spawn(server.serve_with_incoming(tls.incoming(listener.into())))),
         None => drop(tokio::spawn(server.serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener)))),
@@ -90,31 +90,31 @@ async fn listen(tls: Option<&Tls>) -> String {
 }
 
 /// Sends a request over a new connection; `Err` holds the failure message.
-async fn speak(tls: Option<&Tls>, address: &str) -> Result<(), String> {
+async fn call(tls: Option<&Tls>, address: &str) -> Result<(), String> {
     let mut client = Peers::over(tls.cloned()).at(address).unwrap();
-    let answer = client.join(JoinRequest::default()).await.map_err(|status| status.message().to_owned())?;
-    assert_eq!(answer.into_inner().failure.unwrap().message, "heard");
+    let response = client.join(JoinRequest::default()).await.map_err(|status| status.message().to_owned())?;
+    assert_eq!(response.into_inner().failure.unwrap().message, "heard");
     Ok(())
 }
 
 #[tokio::test]
-async fn nodes_speak_to_nodes_and_to_nobody_who_speaks_plain_text() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
-    let a = open(&authority.give(&dir.path().join("a"), NODES, 2030), 2025).await;
-    let b = open(&authority.give(&dir.path().join("b"), NODES, 2030), 2025).await;
-    speak(Some(&a), &listen(Some(&b)).await).await.unwrap();
-    speak(None, &listen(None).await).await.unwrap();
-    speak(None, &listen(Some(&b)).await).await.unwrap_err();
-    assert_eq!(speak(Some(&a), &listen(None).await).await.unwrap_err(), "the other side speaks no TLS");
+async fn tls_and_plain_text_nodes_cannot_connect() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
+    let a = open(&ca.issue(&dir.path().join("a"), SERVER_NAME, 2030), 2025).await;
+    let b = open(&ca.issue(&dir.path().join("b"), SERVER_NAME, 2030), 2025).await;
+    call(Some(&a), &listen(Some(&b)).await).await.unwrap();
+    call(None, &listen(None).await).await.unwrap();
+    call(None, &listen(Some(&b)).await).await.unwrap_err();
+    assert_eq!(call(Some(&a), &listen(None).await).await.unwrap_err(), "the other side speaks no TLS");
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_authority_is_refused_on_both_sides() {
+async fn a_certificate_from_another_ca_is_rejected_on_both_sides() {
     let dir = tempfile::tempdir().unwrap();
-    let ours = open(&Authority::new("ours").give(&dir.path().join("ours"), NODES, 2030), 2025).await;
-    let mut settings = Authority::new("theirs").give(&dir.path().join("theirs"), NODES, 2030);
+    let ours = open(&TestCa::new("ours").issue(&dir.path().join("ours"), SERVER_NAME, 2030), 2025).await;
+    let mut settings = TestCa::new("theirs").issue(&dir.path().join("theirs"), SERVER_NAME, 2030);
     let theirs = open(&settings, 2025).await;
-    let refused = speak(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
+    let refused = call(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
     assert_eq!(refused, "the certificate is not signed by a CA in ca_file");
     // Trusting both CAs does not make a node's own certificate trusted.
     let both = dir.path().join("both.pem");
@@ -123,86 +123,86 @@ async fn a_certificate_of_another_authority_is_refused_on_both_sides() {
     std::fs::write(&both, authorities.concat()).unwrap();
     settings.ca_file = both.display().to_string();
     let trusting = open(&settings, 2025).await;
-    speak(Some(&trusting), &listen(Some(&theirs)).await).await.unwrap();
-    speak(Some(&trusting), &listen(Some(&ours)).await).await.unwrap_err();
+    call(Some(&trusting), &listen(Some(&theirs)).await).await.unwrap();
+    call(Some(&trusting), &listen(Some(&ours)).await).await.unwrap_err();
 }
 
 #[tokio::test]
 async fn an_expired_certificate_is_refused_on_both_sides() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
-    let short = authority.give(&dir.path().join("short"), NODES, 2030);
-    let long = open(&authority.give(&dir.path().join("long"), NODES, 2040), 2035).await;
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
+    let short = ca.issue(&dir.path().join("short"), SERVER_NAME, 2030);
+    let long = open(&ca.issue(&dir.path().join("long"), SERVER_NAME, 2040), 2035).await;
     // This node's clock is behind, so it considers its certificate valid.
     let behind = open(&short, 2025).await;
-    speak(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
-    let refused = speak(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
+    call(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
+    let refused = call(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
     assert_eq!(refused, "the certificate has expired");
     let refused = Tls::open(&short, in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
     assert_eq!(refused, format!("setting grpc_tls.cert_file, {}: the certificate has expired", short.cert_file));
 }
 
 #[tokio::test]
-async fn another_service_of_the_same_authority_is_refused_on_both_sides() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
-    let node = open(&authority.give(&dir.path().join("node"), NODES, 2030), 2025).await;
-    let mut settings = authority.give(&dir.path().join("other"), "127.0.0.1", 2030);
+async fn another_service_of_the_same_ca_is_rejected_on_both_sides() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
+    let node = open(&ca.issue(&dir.path().join("node"), SERVER_NAME, 2030), 2025).await;
+    let mut settings = ca.issue(&dir.path().join("other"), "127.0.0.1", 2030);
     let refused = Tls::open(&settings, in_year(2025), &mut Registry::default()).await.err().unwrap().to_string();
-    assert!(refused.contains("grpc_tls.cert_file") && refused.contains(NODES), "{refused}");
+    assert!(refused.contains("grpc_tls.cert_file") && refused.contains(SERVER_NAME), "{refused}");
     settings.server_name = String::new();
     let other = open(&settings, 2025).await;
     // Without `server_name`, clients verify the dialled host and servers accept any client name.
-    speak(Some(&other), &listen(Some(&other)).await).await.unwrap();
-    let refused = speak(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
+    call(Some(&other), &listen(Some(&other)).await).await.unwrap();
+    let refused = call(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
     assert!(refused.contains("not valid for name \"127.0.0.1\""), "{refused}");
-    let refused = speak(Some(&node), &listen(Some(&other)).await).await.unwrap_err();
-    assert!(refused.contains(&format!("not valid for name {NODES:?}")), "{refused}");
+    let refused = call(Some(&node), &listen(Some(&other)).await).await.unwrap_err();
+    assert!(refused.contains(&format!("not valid for name {SERVER_NAME:?}")), "{refused}");
 }
 
 #[tokio::test]
-async fn whoever_dials_needs_a_certificate_with_the_name_of_the_nodes() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
-    let node = open(&authority.give(&dir.path().join("node"), NODES, 2030), 2025).await;
+async fn clients_need_a_certificate_with_the_server_name() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
+    let node = open(&ca.issue(&dir.path().join("node"), SERVER_NAME, 2030), 2025).await;
     let address = listen(Some(&node)).await;
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.pem.as_bytes()).unwrap()).unwrap();
-    let other = authority.give(&dir.path().join("other"), "other.internal", 2030);
+    roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
+    let other = ca.issue(&dir.path().join("other"), "other.internal", 2030);
     let (pem, key) = (std::fs::read(other.cert_file).unwrap(), std::fs::read(other.key_file).unwrap());
     let other = (CertificateDer::from_pem_slice(&pem).unwrap(), PrivateKeyDer::from_pem_slice(&key).unwrap());
     let config = || ClientConfig::builder().with_root_certificates(roots.clone());
-    for (who, config) in [
+    for (caller, config) in [
         ("nobody", config().with_no_client_auth()),
         ("another service", config().with_client_auth_cert(vec![other.0], other.1).unwrap()),
     ] {
         let tcp = TcpStream::connect(&address).await.unwrap();
-        let name = ServerName::try_from(NODES).unwrap();
+        let name = ServerName::try_from(SERVER_NAME).unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
         // The server sends first if it accepts the client.
-        assert!(!matches!(stream.read(&mut [0]).await, Ok(1..)), "{who} was accepted");
+        assert!(!matches!(stream.read(&mut [0]).await, Ok(1..)), "{caller} was accepted");
     }
 }
 
 #[tokio::test]
-async fn new_files_are_taken_up_only_when_they_work() {
+async fn certificate_files_are_reloaded_only_if_valid() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (Authority::new("old"), Authority::new("new"));
-    let with_old = open(&old.give(&dir.path().join("old"), NODES, 2030), 2025).await;
-    let with_new = open(&new.give(&dir.path().join("new"), NODES, 2030), 2025).await;
-    let settings = old.give(&dir.path().join("node"), NODES, 2030);
+    let (old, new) = (TestCa::new("old"), TestCa::new("new"));
+    let with_old = open(&old.issue(&dir.path().join("old"), SERVER_NAME, 2030), 2025).await;
+    let with_new = open(&new.issue(&dir.path().join("new"), SERVER_NAME, 2030), 2025).await;
+    let settings = old.issue(&dir.path().join("node"), SERVER_NAME, 2030);
     let node = open(&settings, 2025).await;
     let address = listen(Some(&node)).await;
-    speak(Some(&with_old), &address).await.unwrap();
+    call(Some(&with_old), &address).await.unwrap();
 
-    new.give(&dir.path().join("node"), NODES, 2031);
-    speak(Some(&with_old), &address).await.unwrap();
-    node.look_again().await.unwrap();
-    speak(Some(&with_old), &address).await.unwrap_err();
-    speak(Some(&with_new), &address).await.unwrap();
-    speak(Some(&node), &listen(Some(&with_new)).await).await.unwrap();
+    new.issue(&dir.path().join("node"), SERVER_NAME, 2031);
+    call(Some(&with_old), &address).await.unwrap();
+    node.reload().await.unwrap();
+    call(Some(&with_old), &address).await.unwrap_err();
+    call(Some(&with_new), &address).await.unwrap();
+    call(Some(&node), &listen(Some(&with_new)).await).await.unwrap();
 
-    let whole = std::fs::read_to_string(&settings.cert_file).unwrap();
+    let intact = std::fs::read_to_string(&settings.cert_file).unwrap();
     let strange = KeyPair::generate().unwrap().serialize_pem();
     for (setting, file, text) in [
-        ("cert_file", &settings.cert_file, &whole[..whole.len() / 2]),
+        ("cert_file", &settings.cert_file, &intact[..intact.len() / 2]),
         ("cert_file", &settings.cert_file, ""),
         ("cert_file", &settings.cert_file, &old.pem),
         ("key_file", &settings.key_file, &strange),
@@ -210,25 +210,25 @@ async fn new_files_are_taken_up_only_when_they_work() {
     ] {
         let before = std::fs::read(file).unwrap();
         std::fs::write(file, text).unwrap();
-        let wrong = node.look_again().await.unwrap_err().to_string();
+        let wrong = node.reload().await.unwrap_err().to_string();
         assert!(wrong.starts_with(&format!("setting grpc_tls.{setting}, {file}: ")), "{wrong}");
-        speak(Some(&with_new), &address).await.unwrap();
+        call(Some(&with_new), &address).await.unwrap();
         std::fs::write(file, before).unwrap();
     }
     std::fs::remove_file(&settings.key_file).unwrap();
-    assert!(node.look_again().await.unwrap_err().to_string().contains(&settings.key_file));
-    speak(Some(&with_new), &address).await.unwrap();
+    assert!(node.reload().await.unwrap_err().to_string().contains(&settings.key_file));
+    call(Some(&with_new), &address).await.unwrap();
 
-    old.give(&dir.path().join("node"), NODES, 2030);
-    node.look_again().await.unwrap();
-    speak(Some(&with_old), &address).await.unwrap();
+    old.issue(&dir.path().join("node"), SERVER_NAME, 2030);
+    node.reload().await.unwrap();
+    call(Some(&with_old), &address).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_make_a_cluster_over_tls_and_change_their_certificates_while_they_run() {
-    let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new("ours"));
+async fn nodes_form_a_cluster_over_tls_and_rotate_certificates_while_running() {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
     let files = dir.path().join("tls");
-    let tls = authority.give(&files, NODES, 2060);
+    let tls = ca.issue(&files, SERVER_NAME, 2060);
     let bucket = format!("file://{}", dir.path().join("bucket").display());
     let setups: Vec<Setup> = ["n0", "n1"]
         .map(|name| {
@@ -236,7 +236,7 @@ async fn nodes_make_a_cluster_over_tls_and_change_their_certificates_while_they_
             std::fs::create_dir_all(&home).unwrap();
             let setup = Setup::new(&home).flag("node-name", name).flag("bucket", &bucket).flag("shards", "4");
             let setup = setup.flag("grpc-tls-cert-file", &tls.cert_file).flag("grpc-tls-key-file", &tls.key_file);
-            setup.flag("grpc-tls-ca-file", &tls.ca_file).flag("grpc-tls-server-name", NODES)
+            setup.flag("grpc-tls-ca-file", &tls.ca_file).flag("grpc-tls-server-name", SERVER_NAME)
         })
         .into();
     let list = setups.iter().map(Setup::grpc).collect::<Vec<_>>().join(",");
@@ -252,12 +252,12 @@ async fn nodes_make_a_cluster_over_tls_and_change_their_certificates_while_they_
         ledger.check(api, "over_tls", base, base + 1).await.unwrap();
     }
 
-    authority.give(&files, NODES, 2061);
+    ca.issue(&files, SERVER_NAME, 2061);
     let expiry = date_time_ymd(2061, 12, 31).unix_timestamp();
-    let said = format!("metrolith_grpc_certificate_expiry_timestamp_seconds {expiry}\n");
+    let expected = format!("metrolith_grpc_certificate_expiry_timestamp_seconds {expiry}\n");
     for api in [&n0.api, &n1.api] {
-        until("the new certificate to be loaded", PATIENCE, || async {
-            api.get("/metrics").await.unwrap().1.contains(&said).then_some(())
+        until("the new certificate to be loaded", TIMEOUT, || async {
+            api.get("/metrics").await.unwrap().1.contains(&expected).then_some(())
         })
         .await;
     }

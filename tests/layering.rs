@@ -36,11 +36,11 @@ const ORDER: [&str; 23] = [
 ];
 
 /// Modules restricted to a subset of their predecessors.
-const NARROW: [(&str, &[&str]); 3] =
+const RESTRICTED: [(&str, &[&str]); 3] =
     [("config", &["error", "model"]), ("promql", &["error", "model"]), ("rules", &["error", "model", "promql"])];
 
 /// Modules that must not import each other; `ingest` connects them.
-const STRANGERS: [&str; 3] = ["raft", "head", "block"];
+const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const FOR_TESTS: &str = "testkit";
@@ -100,9 +100,9 @@ fn climbs(source: &Source) -> Vec<usize> {
 }
 
 /// Returns the reason why `module` must not import `target`, if any.
-fn complaint(module: &str, target: &str, in_test: bool) -> Option<String> {
-    let place = |name: &str| ORDER.iter().position(|m| *m == name);
-    let (Some(own), Some(other)) = (place(module), place(target)) else {
+fn violation(module: &str, target: &str, in_test: bool) -> Option<String> {
+    let index_of = |name: &str| ORDER.iter().position(|m| *m == name);
+    let (Some(own), Some(other)) = (index_of(module), index_of(target)) else {
         // The crate root has no items other than the listed modules.
         return Some(format!("{target} is not a module of the table"));
     };
@@ -118,12 +118,13 @@ fn complaint(module: &str, target: &str, in_test: bool) -> Option<String> {
     if in_test {
         return None;
     }
-    if let Some((_, allowed)) = NARROW.iter().find(|(name, _)| *name == module)
+    if let Some((_, allowed)) = RESTRICTED.iter().find(|(name, _)| *name == module)
         && !allowed.contains(&target)
     {
         return Some(format!("{module} may import only {}", allowed.join(", ")));
     }
-    (STRANGERS.contains(&module) && STRANGERS.contains(&target)).then(|| format!("{module} must not import {target}"))
+    (INDEPENDENT.contains(&module) && INDEPENDENT.contains(&target))
+        .then(|| format!("{module} must not import {target}"))
 }
 
 #[test]
@@ -136,11 +137,11 @@ fn a_module_imports_only_from_modules_above_its_own() {
         }
         let test_from = source.lines_before_tests();
         for (line, target) in imports(&source.code) {
-            let said = match module.as_str() {
+            let reason = match module.as_str() {
                 "main" => (target != "cli").then(|| "main.rs uses only cli".to_owned()),
-                _ => complaint(&module, &target, line > test_from),
+                _ => violation(&module, &target, line > test_from),
             };
-            wrong.extend(said.map(|said| format!("{}:{line}: imports crate::{target}: {said}", source.path)));
+            wrong.extend(reason.map(|reason| format!("{}:{line}: imports crate::{target}: {reason}", source.path)));
         }
         wrong.extend(climbs(&source).iter().map(|line| format!("{}:{line}: write crate::, not super::", source.path)));
     }
@@ -173,9 +174,9 @@ fn finds_imports_however_they_are_written() {
 
 #[test]
 fn complains_about_every_kind_of_wrong_import() {
-    assert_eq!(complaint("ingest", "head", false), None);
-    assert_eq!(complaint("head", "head", false), None);
-    assert_eq!(complaint("head", "testkit", true), None);
+    assert_eq!(violation("ingest", "head", false), None);
+    assert_eq!(violation("head", "head", false), None);
+    assert_eq!(violation("head", "testkit", true), None);
     for (module, target, in_test) in [
         ("model", "head", false),
         ("model", "head", true),
@@ -186,6 +187,6 @@ fn complains_about_every_kind_of_wrong_import() {
         ("head", "testkit", false),
         ("head", "nowhere", false),
     ] {
-        assert!(complaint(module, target, in_test).is_some(), "{module} imports {target}");
+        assert!(violation(module, target, in_test).is_some(), "{module} imports {target}");
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use metrolith::promql::exec::EngineOptions;
-use metrolith::testkit::script::{self, Outcome};
+use metrolith::testkit::script::{self, EvalOutcome};
 use metrolith::testkit::shared;
 
 /// Every file of the corpus.
@@ -39,14 +39,14 @@ const FILES: [&str; 21] = [
 /// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
-fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<Outcome> {
+fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<EvalOutcome> {
     let path = dir.join(format!("promql/testdata/{name}.test"));
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     script::run_script(&text, options).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
 /// Evals that fail, by `file:line`.
-fn failing(name: &str, outcomes: Vec<Outcome>) -> BTreeMap<String, String> {
+fn failing(name: &str, outcomes: Vec<EvalOutcome>) -> BTreeMap<String, String> {
     let failed =
         outcomes.into_iter().filter_map(|o| Some((format!("{name}:{}", o.line), o.error.map(|e| (o.query, e))?)));
     failed.map(|(at, (query, error))| (at, format!("{query}\n      {error}"))).collect()
@@ -61,7 +61,7 @@ fn every_eval_passes() {
         evals += outcomes.len();
         failed.extend(failing(name, outcomes));
     }
-    let shown: Vec<String> = failed.iter().map(|(at, what)| format!("{at} {what}")).collect();
+    let shown: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), shown.join("\n"));
     assert_eq!(evals, EVALS);
 }
@@ -80,8 +80,8 @@ fn names_may_be_removed_at_once() {
     let named = failed.len();
     let of_buckets =
         ["has NaN observations", "mix of classic and native histograms", "is missing or has a malformed value"];
-    failed.retain(|_, what| !of_buckets.iter().any(|text| what.contains(text)));
+    failed.retain(|_, details| !of_buckets.iter().any(|text| details.contains(text)));
     assert_eq!(named - failed.len(), 25);
-    let shown: Vec<String> = failed.iter().map(|(at, what)| format!("{at} {what}")).collect();
+    let shown: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), shown.join("\n"));
 }

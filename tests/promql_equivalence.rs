@@ -27,7 +27,7 @@ use metrolith::testkit::reference::Reference;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
-use random::answers::{Answer, difference};
+use random::answers::{EvalResult, difference};
 use random::data::RandomData;
 
 /// The default number of query and data pairs.
@@ -35,19 +35,19 @@ const PAIRS: u32 = 300;
 /// The number of pairs per batch; a difference skips the rest of its batch.
 const BATCH: u32 = 500;
 /// The run stops after this many differences.
-const ENOUGH: usize = 12;
+const MAX_DIFFERENCES: usize = 12;
 
 /// Classifies a result, to report how much the run covered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Kind {
+struct ResultKind {
     fails: bool,
     has_values: bool,
     is_annotated: bool,
 }
 
-impl Kind {
-    fn of(answer: &Answer) -> Self {
-        let Ok(result) = answer else { return Self { fails: true, ..Self::default() } };
+impl ResultKind {
+    fn of(evaluated: &EvalResult) -> Self {
+        let Ok(result) = evaluated else { return Self { fails: true, ..Self::default() } };
         let has_values = match &result.value {
             QueryValue::Scalar(..) | QueryValue::String(..) => true,
             QueryValue::Vector(v) => !v.is_empty(),
@@ -104,25 +104,25 @@ fn is_ordered(ast: &Ast) -> bool {
 }
 
 /// Compares the engine with the reference. Returns `None` if the query is invalid.
-fn compare(pair: &Pair) -> Option<Result<Kind, String>> {
+fn compare(pair: &Pair) -> Option<Result<ResultKind, String>> {
     let ast = parse(&pair.query, ParseOptions::all()).ok()?;
     // Callers of the engine reject range queries that would return a range vector.
     if ast.value_type(ast.root) == ValueType::Matrix && matches!(pair.times, Times::Range(_)) {
         return None;
     }
     let source = pair.data.source();
-    let want: Answer = Reference::new(pair.options).query(&source, &ast, pair.times);
-    let ask = |helpers: &Arc<Helpers>| -> Answer {
+    let want: EvalResult = Reference::new(pair.options).query(&source, &ast, pair.times);
+    let evaluate = |helpers: &Arc<Helpers>| -> EvalResult {
         let (engine, cancel) = (Engine::new(pair.options).with_helpers(Arc::clone(helpers)), CancelToken::default());
         futures::executor::block_on(engine.query(&source, &ast, pair.times, &cancel))
     };
-    let (got, helped) = (ask(&Helpers::new(0)), ask(&Helpers::eager(3)));
+    let (got, parallel) = (evaluate(&Helpers::new(0)), evaluate(&Helpers::eager(3)));
     // Compare the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
-    if format!("{got:?}") != format!("{helped:?}") {
-        return Some(Err(format!("one thread returns {got:?}, four return {helped:?}")));
+    if format!("{got:?}") != format!("{parallel:?}") {
+        return Some(Err(format!("one thread returns {got:?}, four return {parallel:?}")));
     }
     Some(match difference(&pair.query, is_ordered(&ast), &want, &got) {
-        None => Ok(Kind::of(&want)),
+        None => Ok(ResultKind::of(&want)),
         Some(text) => Err(text),
     })
 }
@@ -136,7 +136,7 @@ fn engine_and_reference_agree() {
     let (pairs, seed) = (environment("METROLITH_PAIRS").unwrap_or(PAIRS), environment("METROLITH_SEED").unwrap_or(0));
     let (mut compared, mut failed) = (Vec::new(), Vec::new());
     for batch in 0.. {
-        if compared.len() >= pairs as usize || failed.len() >= ENOUGH {
+        if compared.len() >= pairs as usize || failed.len() >= MAX_DIFFERENCES {
             break;
         }
         let mut bytes = [0; 32];
@@ -155,11 +155,17 @@ fn engine_and_reference_agree() {
             Some(Err(e)) => Err(TestCaseError::fail(e)),
         });
         compared.extend(found.into_inner());
-        if let Err(TestError::Fail(why, pair)) = outcome {
-            failed.push(format!("{}\n{:?} {:?}\n{:#?}\n{why}\n", pair.query, pair.times, pair.options, series(&pair)));
+        if let Err(TestError::Fail(reason, pair)) = outcome {
+            failed.push(format!(
+                "{}\n{:?} {:?}\n{:#?}\n{reason}\n",
+                pair.query,
+                pair.times,
+                pair.options,
+                series(&pair)
+            ));
         }
     }
-    let count = |f: fn(&Kind) -> bool| compared.iter().filter(|kind| f(kind)).count();
+    let count = |f: fn(&ResultKind) -> bool| compared.iter().filter(|kind| f(kind)).count();
     println!(
         "{} pairs of a query and data compared: {} results with values, {} errors, {} with annotations",
         compared.len(),

@@ -6,7 +6,7 @@
 
 use metrolith::promql::exec::EngineOptions;
 use metrolith::testkit::reference::Reference;
-use metrolith::testkit::script::{self, Outcome};
+use metrolith::testkit::script::{self, EvalOutcome};
 
 fn run(name: &str, text: &str, options: EngineOptions) {
     let reference = Reference::new(options);
@@ -15,7 +15,7 @@ fn run(name: &str, text: &str, options: EngineOptions) {
     check(&format!("reference: {name}"), script::run_script_with(text, &evaluate));
 }
 
-fn check(name: &str, outcomes: Result<Vec<Outcome>, String>) {
+fn check(name: &str, outcomes: Result<Vec<EvalOutcome>, String>) {
     let outcomes = outcomes.unwrap_or_else(|e| panic!("{name}: {e}"));
     assert!(!outcomes.is_empty(), "{name} has no evals");
     let failed =

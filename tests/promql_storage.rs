@@ -20,12 +20,12 @@ use metrolith::promql::source::{SelectRequest, SeriesSet, Source};
 use metrolith::promql::{ParseOptions, parse};
 use metrolith::testkit::script::{self, Storage};
 use metrolith::testkit::shared;
-use metrolith::testkit::stored_source::{Kept, StoredSource};
+use metrolith::testkit::stored_source::{SampleLocation, StoredSource};
 
 /// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
-fn failing(kept: Kept) -> Vec<String> {
+fn failing(location: SampleLocation) -> Vec<String> {
     let Some(dir) = shared() else { return Vec::new() };
     let (mut evals, mut failed) = (0, Vec::new());
     for entry in std::fs::read_dir(dir.join("promql/testdata")).unwrap() {
@@ -35,11 +35,11 @@ fn failing(kept: Kept) -> Vec<String> {
         }
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         let text = std::fs::read_to_string(&path).unwrap();
-        let mut storage = StoredSource::new(kept);
+        let mut storage = StoredSource::new(location);
         let outcomes = script::run_script_on(&text, script::options(), &mut storage);
         let outcomes = outcomes.unwrap_or_else(|e| panic!("{name}: {e}"));
         evals += outcomes.len();
-        let error = |o: script::Outcome| Some(format!("{name}:{} {}\n      {}", o.line, o.query, o.error?));
+        let error = |o: script::EvalOutcome| Some(format!("{name}:{} {}\n      {}", o.line, o.query, o.error?));
         failed.extend(outcomes.into_iter().filter_map(error));
     }
     assert_eq!(evals, EVALS);
@@ -62,12 +62,12 @@ fn fill(storage: &mut impl Storage, loads: i64) {
 }
 
 /// A source that also returns the samples no step reads, as heads do and blocks do not.
-struct Whole<'a>(&'a MemorySource);
+struct UnfilteredSource<'a>(&'a MemorySource);
 
-impl Source for Whole<'_> {
+impl Source for UnfilteredSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let whole = SelectRequest { matchers: request.matchers.clone(), sight: request.sight.range.into() };
-        Box::pin(async move { self.0.select(&whole).await })
+        let unfiltered = SelectRequest { matchers: request.matchers.clone(), sight: request.sight.range.into() };
+        Box::pin(async move { self.0.select(&unfiltered).await })
     }
 }
 
@@ -75,8 +75,8 @@ impl Source for Whole<'_> {
 fn one_and_four_threads_agree_bit_for_bit_on_what_is_stored() {
     let mut memory = MemorySource::new();
     fill(&mut memory, 3);
-    for kept in [Kept::Head, Kept::Blocks, Kept::Both] {
-        let mut stored = StoredSource::new(kept);
+    for location in [SampleLocation::Head, SampleLocation::Blocks, SampleLocation::Both] {
+        let mut stored = StoredSource::new(location);
         fill(&mut stored, 3);
         for query in [
             "sum by (job) (rate(x_total[5m]))",
@@ -88,41 +88,41 @@ fn one_and_four_threads_agree_bit_for_bit_on_what_is_stored() {
         ] {
             let ast = parse(query, ParseOptions::default()).unwrap();
             let times = Times::Range(StepGrid { start: 0, end: 360 * 15_000, step: 30_000 });
-            let ask = |source: &dyn Source, helpers: Arc<Helpers>| {
+            let evaluate = |source: &dyn Source, helpers: Arc<Helpers>| {
                 let (engine, cancel) = (Engine::default().with_helpers(helpers), CancelToken::default());
                 block_on(engine.query(source, &ast, times, &cancel)).unwrap()
             };
-            let alone = ask(&stored, Helpers::new(0));
+            let serial = evaluate(&stored, Helpers::new(0));
             for helpers in [Helpers::new(3), Helpers::eager(3)] {
-                assert_eq!(format!("{:?}", ask(&stored, helpers)), format!("{alone:?}"), "{kept:?} {query}");
+                assert_eq!(format!("{:?}", evaluate(&stored, helpers)), format!("{serial:?}"), "{location:?} {query}");
             }
-            let read = |source: &dyn Source| ask(source, Helpers::new(0)).stats.samples_read;
-            let (seen, all) = (read(&memory), read(&Whole(&memory)));
-            let expected = match kept {
-                Kept::Head => all..=all,
+            let read = |source: &dyn Source| evaluate(source, Helpers::new(0)).stats.samples_read;
+            let (seen, all) = (read(&memory), read(&UnfilteredSource(&memory)));
+            let expected = match location {
+                SampleLocation::Head => all..=all,
                 // A block that ends inside a window also returns its newest sample.
-                Kept::Blocks => seen..=seen + (all - seen) / 10,
-                Kept::Both => seen..=all,
+                SampleLocation::Blocks => seen..=seen + (all - seen) / 10,
+                SampleLocation::Both => seen..=all,
             };
-            assert!(expected.contains(&read(&stored)), "{kept:?} {query}");
+            assert!(expected.contains(&read(&stored)), "{location:?} {query}");
         }
     }
 }
 
 #[test]
 fn every_eval_passes_over_a_head() {
-    let failed = failing(Kept::Head);
+    let failed = failing(SampleLocation::Head);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }
 
 #[test]
 fn every_eval_passes_over_blocks() {
-    let failed = failing(Kept::Blocks);
+    let failed = failing(SampleLocation::Blocks);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }
 
 #[test]
 fn every_eval_passes_over_blocks_and_a_head() {
-    let failed = failing(Kept::Both);
+    let failed = failing(SampleLocation::Both);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }

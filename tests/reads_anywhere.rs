@@ -20,12 +20,12 @@ use data::RandomData;
 use futures::{FutureExt, StreamExt, stream};
 use metrolith::env::{SeededRng, SimDisk, SystemClock};
 use metrolith::error::{Error, Kind};
-use metrolith::head::{Head, HeadOptions, HeadReader, PartReader, Want};
+use metrolith::head::{Head, HeadOptions, HeadPartKind, HeadReader, PartReader};
 use metrolith::ingest::Shards;
 use metrolith::ingest::ingester::Shard;
 use metrolith::ingest::series_budget::SeriesBudgets;
 use metrolith::ingest::shard::{ShardMachine, ShardState, SharedShard};
-use metrolith::meta::{self, Answer, ClusterId, Command, Init, Views, shard_group};
+use metrolith::meta::{self, ClusterId, Command, Init, MetaReply, Views, shard_group};
 use metrolith::model::labels::series_hash;
 use metrolith::model::{
     Columns, Epoch, ExemplarRow, Labels, MatchOp, Matcher, MetadataRow, MetricType, NodeId, ShardId, StepGrid,
@@ -39,11 +39,13 @@ use metrolith::promql::exec::control::Limits;
 use metrolith::promql::exec::result::QueryValue;
 use metrolith::promql::source::{SelectRequest, Source};
 use metrolith::proto::v1::{EvaluatePiece, EvaluateRequest, Failure, HeadPiece};
-use metrolith::query::blocks::Blocks;
+use metrolith::query::blocks::BlockReaders;
 use metrolith::query::budget::NodeBudget;
-use metrolith::query::distribute::AskEvaluate;
-use metrolith::query::remote::AskNode;
-use metrolith::query::{HeadServer, Job, Leaf, Queries, QueryKind, QueryOptions, QueryRequest, ReadQuery, Remote};
+use metrolith::query::distribute::EvaluateRpc;
+use metrolith::query::remote::ReadHeadRpc;
+use metrolith::query::{
+    HeadServer, Querier, Queries, QueryJob, QueryKind, QueryOptions, QueryRequest, ReadQuery, RemoteHeads,
+};
 use metrolith::raft::{self, Bootstrap, Host, HostOptions, ReplicaId, StateMachine};
 use metrolith::store::{self, Bucket, Tables};
 use parking_lot::RwLock;
@@ -76,7 +78,7 @@ fn shards(of: impl IntoIterator<Item = Arc<Shard>>) -> Shards {
 
 /// Returns a meta state in which node 1 has all replicas.
 fn views() -> Views {
-    let (mut machine, views) = meta::Machine::new();
+    let (mut machine, views) = meta::MetaMachine::new();
     let node = meta::Node {
         id: NodeId(1),
         name: "one".into(),
@@ -95,7 +97,7 @@ fn views() -> Views {
         tables: Vec::new(),
     };
     let answer = machine.apply(1, &Command::Init(init).encode());
-    assert_eq!(Answer::decode(&answer).unwrap(), Answer::Done);
+    assert_eq!(MetaReply::decode(&answer).unwrap(), MetaReply::Done);
     views
 }
 
@@ -117,25 +119,31 @@ impl World {
     }
 
     /// Builds a node that has the shards in the bit mask `here` and fetches the others.
-    fn queries(&self, here: u32, max_bytes: usize, ask: AskNode) -> Arc<Queries> {
+    fn queries(&self, here: u32, max_bytes: usize, ask: ReadHeadRpc) -> Arc<Queries> {
         self.distributing(here, max_bytes, ask, None)
     }
 
     /// Like [`World::queries`], but the node can also send fragments to others.
-    fn distributing(&self, here: u32, max_bytes: usize, ask: AskNode, evaluate: Option<AskEvaluate>) -> Arc<Queries> {
+    fn distributing(
+        &self,
+        here: u32,
+        max_bytes: usize,
+        ask: ReadHeadRpc,
+        evaluate: Option<EvaluateRpc>,
+    ) -> Arc<Queries> {
         let mut registry = Registry::default();
         let bucket = Bucket::open("memory://").unwrap();
-        let blocks = Blocks::new(Arc::clone(bucket.store()), 1 << 20);
+        let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
         let tables = Arc::new(Tables::new(bucket, store::Metrics::register(&mut registry)));
         let has = |shard: &&Arc<Shard>| here & 1 << shard.id.0 != 0;
-        let leaf = Leaf {
+        let leaf = Querier {
             shards: shards(self.shards.iter().filter(has).cloned()),
             tables,
             meta: self.views.clone(),
             recent: None,
             blocks,
             config: Default::default(),
-            remote: Remote::new(ask, Arc::new(SystemClock::new())).with_pauses(&[1, 1]),
+            remote: RemoteHeads::new(ask, Arc::new(SystemClock::new())).with_pauses(&[1, 1]),
             evaluate,
         };
         let options = QueryOptions {
@@ -154,13 +162,13 @@ impl World {
     }
 
     /// Returns a transport that serves heads from the shared shards, whichever node is addressed.
-    fn ask(&self) -> AskNode {
+    fn ask(&self) -> ReadHeadRpc {
         let server = self.server.clone();
         Arc::new(move |_, request| server.serve(request).map(Ok).boxed())
     }
 
     /// Returns a transport that evaluates fragments on the node with all shards.
-    fn evaluate(&self) -> AskEvaluate {
+    fn evaluate(&self) -> EvaluateRpc {
         let near = self.near();
         Arc::new(move |_, request| near.evaluate(request).map(Ok).boxed())
     }
@@ -219,8 +227,8 @@ impl World {
     }
 }
 
-fn job(kind: QueryKind) -> Job {
-    Job { tenant: TenantId::anonymous(), kind, text: "test".into(), times: None }
+fn job(kind: QueryKind) -> QueryJob {
+    QueryJob { tenant: TenantId::anonymous(), kind, text: "test".into(), times: None }
 }
 
 /// Runs every kind of look-up and returns the results as text.
@@ -343,7 +351,7 @@ proptest! {
 }
 
 /// Encodes a head part with several windows, out-of-order samples, start timestamps and exemplars.
-fn part(want: Want<'_>) -> Vec<u8> {
+fn part(want: HeadPartKind<'_>) -> Vec<u8> {
     let (tenant, mut head) = (TenantId::anonymous(), Head::new(HeadOptions::default(), 0));
     for n in 0..3 {
         let labels = Labels::from_pairs([("__name__", "x"), ("n", n.to_string().as_str())]);
@@ -355,7 +363,7 @@ fn part(want: Want<'_>) -> Vec<u8> {
     }
     let never = |_| Ok::<(), std::convert::Infallible>(());
     let part = HeadReader::new(&mut &head, &tenant).part(want, &[], TimeRange::all(), never).unwrap();
-    part.into_pieces().flat_map(Result::unwrap).collect()
+    part.into_frames().flat_map(Result::unwrap).collect()
 }
 
 /// Decodes bytes as a head part and reads all its contents.
@@ -383,7 +391,7 @@ proptest! {
         kind in 0usize..3,
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let whole = part([Want::Samples, Want::Exemplars, Want::Counts][kind]);
+        let whole = part([HeadPartKind::Samples, HeadPartKind::Exemplars, HeadPartKind::Counts][kind]);
         prop_assert_eq!(survives(&whole), Ok(()));
         prop_assert!(survives(&whole[..whole.len() - 1]).is_err());
         let _ = survives(&[&whole[..8], &bytes].concat());
@@ -427,11 +435,11 @@ const COUNT: &str = "count(x)";
 const NOW: Times = Times::Instant(1_800_000);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_that_takes_more_than_the_query_may_hold_ends_while_it_streams() {
+async fn a_part_above_the_query_budget_is_aborted_while_streaming() {
     let world = filled(6000).await;
     let taken = Arc::new(AtomicUsize::new(0));
     let (ask, counted) = (world.ask(), Arc::clone(&taken));
-    let count: AskNode = Arc::new(move |node, mut request| {
+    let count: ReadHeadRpc = Arc::new(move |node, mut request| {
         // Imitate a server that ignores the caller's limit.
         request.max_bytes = u64::MAX;
         let counted = Arc::clone(&counted);
@@ -454,11 +462,11 @@ async fn a_part_that_takes_more_than_the_query_may_hold_ends_while_it_streams() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_breaks_is_begun_anew_and_never_half_an_answer() {
+async fn a_broken_stream_is_retried_and_never_gives_a_partial_result() {
     let world = filled(3000).await;
     let asked = Arc::new(parking_lot::Mutex::new(std::collections::BTreeMap::<u64, u32>::new()));
     let (ask, counted) = (world.ask(), Arc::clone(&asked));
-    let breaking: AskNode = Arc::new(move |node, request| {
+    let breaking: ReadHeadRpc = Arc::new(move |node, request| {
         let mut asked = counted.lock();
         let times = asked.entry(request.group).or_default();
         *times += 1;
@@ -505,11 +513,11 @@ async fn uneven(series: usize) -> World {
 struct Traffic(Arc<[AtomicUsize; 2]>);
 
 impl Traffic {
-    fn asked(&self) {
+    fn count_request(&self) {
         self.0[0].fetch_add(1, Ordering::Relaxed);
     }
 
-    fn came(&self, bytes: usize) {
+    fn count_bytes(&self, bytes: usize) {
         self.0[1].fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -519,33 +527,33 @@ impl Traffic {
     }
 }
 
-fn counting_heads(ask: AskNode, traffic: Traffic) -> AskNode {
+fn counting_heads(ask: ReadHeadRpc, traffic: Traffic) -> ReadHeadRpc {
     Arc::new(move |node, request| {
-        traffic.asked();
+        traffic.count_request();
         let own = traffic.clone();
         let pieces = ask(node, request);
-        pieces.inspect(move |piece| own.came(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        pieces.inspect(move |piece| own.count_bytes(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
-fn counting_parts(ask: AskEvaluate, traffic: Traffic) -> AskEvaluate {
+fn counting_parts(ask: EvaluateRpc, traffic: Traffic) -> EvaluateRpc {
     Arc::new(move |node, request| {
-        traffic.asked();
+        traffic.count_request();
         let own = traffic.clone();
         let pieces = ask(node, request);
-        pieces.inspect(move |piece| own.came(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        pieces.inspect(move |piece| own.count_bytes(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
 /// The evaluation times: one instant and two ranges.
-const WHEN: [Times; 3] = [
+const EVAL_TIMES: [Times; 3] = [
     NOW,
     Times::Range(StepGrid { start: 300_000, end: 1_700_000, step: 35_000 }),
     Times::Range(StepGrid { start: 1_600_000, end: 2_400_000, step: 60_000 }),
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
+async fn distributed_aggregations_match_local_evaluation() {
     let world = uneven(60).await;
     let (near, heads, parts) = (world.near(), Traffic::default(), Traffic::default());
     for here in [0b0000, 0b0101, 0b0111] {
@@ -575,7 +583,7 @@ async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
             "sum(nothing)",
             "sum(histogram_count(h))",
         ] {
-            for times in WHEN {
+            for times in EVAL_TIMES {
                 let want = answer(&near, query, times).await;
                 heads.take();
                 parts.take();
@@ -599,7 +607,7 @@ async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
             "sum(max_over_time(x_total[5m:1m]))",
             "count_values(\"v\", x_total)",
         ] {
-            for times in WHEN {
+            for times in EVAL_TIMES {
                 let want = answer(&near, query, times).await;
                 assert_eq!(answer(&far, query, times).await, want, "{query} {times:?} {here:b}");
             }
@@ -608,14 +616,14 @@ async fn aggregations_are_evaluated_where_the_heads_are_and_come_to_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sums_move_far_less_than_heads() {
+async fn distributed_sums_transfer_far_less_than_heads() {
     let world = uneven(600).await;
     let (heads, parts) = (Traffic::default(), Traffic::default());
     let ask = counting_heads(world.ask(), heads.clone());
     let plain = world.queries(0b0001, 1 << 30, Arc::clone(&ask));
     let helped = world.distributing(0b0001, 1 << 30, ask, Some(counting_parts(world.evaluate(), parts.clone())));
     for query in ["sum(rate(x_total[5m]))", "avg by (g) (x_total)"] {
-        for times in WHEN {
+        for times in EVAL_TIMES {
             let want = answer(&plain, query, times).await;
             let moved = heads.take().1;
             assert_eq!(answer(&helped, query, times).await, want);
@@ -627,7 +635,7 @@ async fn sums_move_far_less_than_heads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_does_not_evaluate_costs_no_answer() {
+async fn a_failed_fragment_falls_back_to_local_evaluation() {
     let world = uneven(20).await;
     let (query, near) = ("sum by (g) (rate(x_total[2m]))", world.near());
     let want = answer(&near, query, NOW).await;
@@ -638,7 +646,7 @@ async fn a_node_that_does_not_evaluate_costs_no_answer() {
         EvaluatePiece { failure: Some(failure), ..EvaluatePiece::default() }
     };
     use metrolith::proto::v1::failure::Kind;
-    let answers: [AskEvaluate; 8] = [
+    let answers: [EvaluateRpc; 8] = [
         Arc::new(|_, _| stream::iter([Err(failed())]).boxed()),
         Arc::new(|_, _| stream::empty().boxed()),
         Arc::new(move |_, _| stream::iter([Ok(failing(Kind::Unavailable))]).boxed()),
@@ -664,7 +672,7 @@ async fn a_node_that_does_not_evaluate_costs_no_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_is_refused_by_a_node_that_does_not_have_all_of_it() {
+async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
     let world = uneven(5).await;
     let request = EvaluateRequest {
         version: metrolith::promql::exec::partial::VERSION,
@@ -682,14 +690,14 @@ async fn a_part_is_refused_by_a_node_that_does_not_have_all_of_it() {
         max_bytes: 1 << 30,
         ..EvaluateRequest::default()
     };
-    let said = async |queries: &Arc<Queries>, request: EvaluateRequest| {
+    let error_text = async |queries: &Arc<Queries>, request: EvaluateRequest| {
         let pieces: Vec<EvaluatePiece> = queries.evaluate(request).collect().await;
         pieces.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
     };
     let (near, some) = (world.near(), world.queries(0b0110, 1 << 30, world.ask()));
-    assert_eq!(said(&near, request.clone()).await, "");
-    assert!(said(&some, request.clone()).await.contains("caught-up replica"));
-    for (changed, why) in [
+    assert_eq!(error_text(&near, request.clone()).await, "");
+    assert!(error_text(&some, request.clone()).await.contains("caught-up replica"));
+    for (changed, expected) in [
         (EvaluateRequest { shards: 5, ..request.clone() }, "caught-up replica"),
         (EvaluateRequest { of: vec![9], ..request.clone() }, "caught-up replica"),
         (EvaluateRequest { nodes: vec![0], ..request.clone() }, "planned in another way"),
@@ -698,17 +706,17 @@ async fn a_part_is_refused_by_a_node_that_does_not_have_all_of_it() {
         (EvaluateRequest { step: 0, ..request.clone() }, "by 0"),
         (EvaluateRequest { max_bytes: 100, ..request.clone() }, "bytes"),
     ] {
-        let said = said(&near, changed).await;
-        assert!(said.contains(why), "{said}");
+        let error_text = error_text(&near, changed).await;
+        assert!(error_text.contains(expected), "{error_text}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_asker_that_goes_away_ends_what_was_evaluated_for_it() {
+async fn a_fragment_is_cancelled_when_its_caller_disconnects() {
     let world = uneven(5).await;
     let server = world.near();
     // The fragment blocks on a shard whose write lock is held.
-    let evaluate: AskEvaluate = {
+    let evaluate: EvaluateRpc = {
         let server = Arc::clone(&server);
         Arc::new(move |_, request| server.evaluate(request).map(Ok).boxed())
     };
@@ -741,7 +749,7 @@ async fn an_asker_that_goes_away_ends_what_was_evaluated_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shard_that_no_node_gives_makes_the_answer_unavailable() {
+async fn an_unreachable_shard_makes_the_query_unavailable() {
     let world = World::new().await;
     let far = world.queries(0b0111, 1 << 30, Arc::new(|_, _| stream::iter([Err(failed())]).boxed()));
     let names = far.look_up(job(QueryKind::Labels), |leaf, active| {
@@ -754,9 +762,9 @@ async fn a_shard_that_no_node_gives_makes_the_answer_unavailable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_lacks_a_shard_only_where_that_was_asked_for() {
+async fn a_partial_result_is_returned_only_on_request() {
     let world = filled(40).await;
-    let nobody: AskNode = Arc::new(|_, _| stream::iter([Err(failed())]).boxed());
+    let nobody: ReadHeadRpc = Arc::new(|_, _| stream::iter([Err(failed())]).boxed());
     let near = world.near().run(request(COUNT, NOW)).await.unwrap();
     let far = world.distributing(0b0111, 1 << 30, nobody, Some(world.evaluate()));
     let helped = far.run(request(COUNT, NOW)).await.unwrap();
@@ -765,20 +773,23 @@ async fn an_answer_lacks_a_shard_only_where_that_was_asked_for() {
     let refused = far.run(QueryRequest { count_samples: true, ..all() }).await.unwrap_err();
     assert!(refused.to_string().contains("no address"), "{refused}");
     let found = far.run(QueryRequest { partial: true, ..all() }).await.unwrap();
-    let said = found.result.annotations.render(Severity::Warning, "", 10);
-    assert!(said.len() == 1 && said[0].contains("partial answer: shard 3 cannot be read: "), "{said:?}");
+    let error_text = found.result.annotations.render(Severity::Warning, "", 10);
+    assert!(
+        error_text.len() == 1 && error_text[0].contains("partial answer: shard 3 cannot be read: "),
+        "{error_text:?}"
+    );
     let QueryValue::Vector(samples) = &found.result.value else { panic!("{found:?}") };
     assert!(matches!(samples[0].sample, Sample::Float(n) if (2.0..80.0).contains(&n)), "{samples:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_broken_is_not_the_last_one_asked() {
+async fn a_read_is_retried_after_an_internal_error() {
     let world = filled(10).await;
     let want = answer(&world.near(), COUNT, NOW).await;
     let (sound, broken) = (world.ask(), AtomicUsize::new(SHARDS as usize));
     let kind = metrolith::proto::v1::failure::Kind::Internal.into();
     let failure = Failure { kind, message: "raft stopped: the disk failed".into(), ..Failure::default() };
-    let ask: AskNode = Arc::new(move |node, request| match broken.load(Ordering::Relaxed) {
+    let ask: ReadHeadRpc = Arc::new(move |node, request| match broken.load(Ordering::Relaxed) {
         0 => sound(node, request),
         left => {
             broken.store(left - 1, Ordering::Relaxed);
@@ -792,11 +803,11 @@ async fn a_node_that_is_broken_is_not_the_last_one_asked() {
 async fn pieces_that_cannot_be_read_are_refused() {
     let world = filled(10).await;
     let served = |piece: HeadPiece| {
-        let ask: AskNode = Arc::new(move |_, _| stream::iter([Ok(piece.clone())]).boxed());
+        let ask: ReadHeadRpc = Arc::new(move |_, _| stream::iter([Ok(piece.clone())]).boxed());
         world.queries(0, 1 << 30, ask)
     };
     let data = |data: &'static [u8], raw_bytes| HeadPiece { data: data.into(), raw_bytes, ..HeadPiece::default() };
-    for (piece, said) in [
+    for (piece, error_text) in [
         (data(b"MLHEAD\0\x02", 0), "known version"),
         (data(b"short", 0), "section 0"),
         (data(b"not compressed", 100), "decompress"),
@@ -804,12 +815,12 @@ async fn pieces_that_cannot_be_read_are_refused() {
         (data(b"", 100 << 20), "a piece of 104857600 bytes"),
     ] {
         let refused = answer(&served(piece), COUNT, NOW).await;
-        assert!(refused.contains(said), "{refused}");
+        assert!(refused.contains(error_text), "{refused}");
     }
 }
 
 #[tokio::test]
-async fn a_part_says_how_far_its_shard_was_flushed_at_that_moment() {
+async fn a_part_reports_its_shards_flush_position() {
     let world = filled(1).await;
     for (n, shard) in world.shards.iter().enumerate() {
         let mut state = shard.state.write();

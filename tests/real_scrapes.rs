@@ -22,7 +22,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 
 /// The maximum bytes per sample of a 2 h flush, labels included.
-const BAR: f64 = 0.33;
+const MAX_BYTES_PER_SAMPLE: f64 = 0.33;
 
 fn batches(path: &FsPath) -> impl Iterator<Item = RecordBatch> {
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(path).unwrap()).unwrap();
@@ -124,5 +124,5 @@ async fn flushes_of_real_scrapes_are_exact_and_small() {
     }
     let per_sample = bytes as f64 / samples as f64;
     println!("{} windows, {samples} samples, {bytes} bytes, {per_sample:.4} bytes per sample", windows.len());
-    assert!(per_sample <= BAR, "{per_sample} bytes per sample");
+    assert!(per_sample <= MAX_BYTES_PER_SAMPLE, "{per_sample} bytes per sample");
 }

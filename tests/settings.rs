@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn the_page_about_settings_is_the_one_the_code_writes() {
+fn the_settings_reference_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
     let page = std::fs::read_to_string(path).unwrap_or_default();
     assert!(page == metrolith::config::docs::markdown(), "docs/configuration.md is out of date: run `make fix`");
@@ -16,8 +16,8 @@ fn the_page_about_settings_is_the_one_the_code_writes() {
 fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option<i32>) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
     let output = command.args(args).envs(variables.iter().copied()).current_dir(dir).output().unwrap();
-    let said = String::from_utf8(output.stderr).unwrap();
-    (said.lines().next().unwrap_or_default().to_owned(), output.status.code())
+    let message = String::from_utf8(output.stderr).unwrap();
+    (message.lines().next().unwrap_or_default().to_owned(), output.status.code())
 }
 
 /// Invalid configuration files, and the errors expected from `config check` and `serve`.
@@ -45,13 +45,16 @@ const FILES: [(&str, &str); 14] = [
 ];
 
 #[test]
-fn wrong_settings_are_named_with_their_place() {
+fn invalid_settings_are_reported_with_their_location() {
     let dir = tempfile::tempdir().unwrap();
-    for (text, wanted) in FILES {
+    for (text, expected) in FILES {
         std::fs::write(dir.path().join("m.yaml"), format!("{text}\n")).unwrap();
         for args in [&["config", "check", "m.yaml"][..], &["serve", "--config", "m.yaml"]] {
-            let (said, code) = run(dir.path(), &[], args);
-            assert!(said.starts_with("error: configuration m.yaml: ") && said.contains(wanted), "{text}: {said}");
+            let (message, code) = run(dir.path(), &[], args);
+            assert!(
+                message.starts_with("error: configuration m.yaml: ") && message.contains(expected),
+                "{text}: {message}"
+            );
             assert_eq!(code, Some(2), "{text}");
         }
     }
@@ -61,7 +64,7 @@ fn wrong_settings_are_named_with_their_place() {
 fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
     let dir = tempfile::tempdir().unwrap();
     let serve = |variables: &[(&str, &str)], flags: &[&str]| run(dir.path(), variables, &[&["serve"], flags].concat());
-    for (variables, flags, wanted) in [
+    for (variables, flags, expected) in [
         (&[][..], &["--shards", "0"][..], "flag --shards: must be from 1 to 4096, is 0"),
         (&[], &["--log-level", "loud"], "flag --log-level: expected error, warn"),
         (&[("METROLITH_HTTP", "x")], &[], "environment variable METROLITH_HTTP: expected an address such as"),
@@ -69,17 +72,17 @@ fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
         (&[], &["--bucket", "ftp://metrics"], "unknown scheme \"ftp\", expected file, s3, gs, az or memory"),
         (&[], &["--shrads", "1"], "unexpected argument '--shrads' found"),
     ] {
-        let (said, code) = serve(variables, flags);
-        assert!(said.contains(wanted) && code == Some(2), "{flags:?}: {code:?} {said}");
+        let (message, code) = serve(variables, flags);
+        assert!(message.contains(expected) && code == Some(2), "{flags:?}: {code:?} {message}");
     }
-    let (said, code) = run(dir.path(), &[], &["query", "--url", "ftp://a", "up"]);
-    assert!(said.contains("expected a server such as http://127.0.0.1:9009") && code == Some(2), "{said}");
+    let (message, code) = run(dir.path(), &[], &["query", "--url", "ftp://a", "up"]);
+    assert!(message.contains("expected a server such as http://127.0.0.1:9009") && code == Some(2), "{message}");
     std::fs::write(dir.path().join("m.yaml"), "bucket: s3:/metrics\n").unwrap();
-    let (said, code) = run(dir.path(), &[], &["config", "check", "m.yaml"]);
-    assert!(said.contains("setting bucket: open bucket") && code == Some(2), "{said}");
+    let (message, code) = run(dir.path(), &[], &["config", "check", "m.yaml"]);
+    assert!(message.contains("setting bucket: open bucket") && code == Some(2), "{message}");
     std::fs::write(dir.path().join("m.yaml"), "bucket: ./history\nlog: {level: Warning}\nhttp: localhost:9009\n")
         .unwrap();
     // Kubernetes sets this variable for a service named metrolith.
-    let (said, code) = run(dir.path(), &[("METROLITH_PORT", "tcp://10.0.0.1:9009")], &["config", "check", "m.yaml"]);
-    assert_eq!((said.as_str(), code), ("", Some(0)));
+    let (message, code) = run(dir.path(), &[("METROLITH_PORT", "tcp://10.0.0.1:9009")], &["config", "check", "m.yaml"]);
+    assert_eq!((message.as_str(), code), ("", Some(0)));
 }

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrolith::testkit::sim::{Options, Outcome, Planted, run, sizes_over_days, without_a_shard, without_meta};
+use metrolith::testkit::sim::{Options, Planted, SimOutcome, run, sizes_over_days, without_a_shard, without_meta};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -46,7 +46,7 @@ fn seconds() -> u64 {
     number("METROLITH_SIM_SECONDS").unwrap_or(SECONDS)
 }
 
-fn simulate(running: impl Future<Output = Outcome>) -> Outcome {
+fn simulate(running: impl Future<Output = SimOutcome>) -> SimOutcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let outcome = runtime.block_on(running);
     // Leak the runtime: tokio would drop pending tasks in an unspecified order, and the result is already complete.
@@ -65,7 +65,7 @@ struct Verdict {
 }
 
 /// Runs a seed in a process of its own.
-fn elsewhere(seed: u64, seconds: u64, planted: &str) -> Verdict {
+fn run_in_subprocess(seed: u64, seconds: u64, planted: &str) -> Verdict {
     let out = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "one_seed", "--nocapture"])
         .env("METROLITH_SEED", seed.to_string())
@@ -80,24 +80,24 @@ fn elsewhere(seed: u64, seconds: u64, planted: &str) -> Verdict {
     let trace: Vec<String> = lines("trace ");
     let number = |prefix| lines(prefix).concat().parse().unwrap_or(0);
     let mut violations: Vec<String> = lines("violated ");
-    let said = String::from_utf8_lossy(&out.stderr);
+    let reported = String::from_utf8_lossy(&out.stderr);
     // Count panics as violations, because other nodes would mask a failed task.
-    violations.extend(said.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
+    violations.extend(reported.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
     if trace.is_empty() {
-        violations.push(format!("crashed: {}", said.lines().take(6).collect::<Vec<_>>().join(" | ")));
+        violations.push(format!("crashed: {}", reported.lines().take(6).collect::<Vec<_>>().join(" | ")));
     }
     let (acked, blocks) = (number("acked "), number("blocks "));
     Verdict { seed, trace: trace.concat(), acked, blocks, violations }
 }
 
 /// Runs `(seed, seconds)` pairs on all CPUs and returns the verdicts in seed order.
-fn all(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
+fn run_seeds(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
     let (next, verdicts) = (AtomicU64::new(0), parking_lot::Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some((seed, seconds)) = seeds.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                    let verdict = elsewhere(*seed, *seconds, planted);
+                    let verdict = run_in_subprocess(*seed, *seconds, planted);
                     verdicts.lock().push(verdict);
                 }
             });
@@ -109,7 +109,7 @@ fn all(seeds: &[(u64, u64)], planted: &str) -> Vec<Verdict> {
 }
 
 /// Returns the seeds that failed in the past, with their durations in seconds.
-fn kept() -> Vec<(u64, u64)> {
+fn regression_seeds() -> Vec<(u64, u64)> {
     let text = std::fs::read_to_string("chaos/seeds.txt").unwrap();
     let lines = text.lines().map(|l| l.split('#').next().unwrap().trim()).filter(|l| !l.is_empty());
     lines.map(|l| l.split_once(' ').unwrap()).map(|(a, b)| (a.parse().unwrap(), b.parse().unwrap())).collect()
@@ -131,7 +131,7 @@ fn one_seed() {
     println!("\ntrace {:016x}\nacked {}\nreads {}", outcome.trace, outcome.acked, outcome.reads);
     println!("blocks {}", outcome.blocks);
     println!("faults {:?}", outcome.faults);
-    outcome.violations.iter().for_each(|(invariant, how)| println!("violated {invariant}: {how}"));
+    outcome.violations.iter().for_each(|(invariant, details)| println!("violated {invariant}: {details}"));
     assert!(quiet || outcome.violations.is_empty());
 }
 
@@ -141,9 +141,9 @@ fn invariants_hold_for_every_seed() {
         return;
     }
     let first: u64 = number("METROLITH_FIRST_SEED").unwrap_or(1);
-    let asked = (first..first + number("METROLITH_SEEDS").unwrap_or(SEEDS)).map(|seed| (seed, seconds()));
+    let requested = (first..first + number("METROLITH_SEEDS").unwrap_or(SEEDS)).map(|seed| (seed, seconds()));
     // Run the regression seeds first, because they take longest.
-    let verdicts = all(&kept().into_iter().chain(asked).collect::<Vec<_>>(), "");
+    let verdicts = run_seeds(&regression_seeds().into_iter().chain(requested).collect::<Vec<_>>(), "");
     let (acked, blocks) = verdicts.iter().fold((0, 0), |(acked, blocks), v| (acked + v.acked, blocks + v.blocks));
     println!("{} seeds, {acked} samples acknowledged, {blocks} blocks written", verdicts.len());
     let failed: Vec<String> = verdicts
@@ -156,7 +156,7 @@ fn invariants_hold_for_every_seed() {
 }
 
 #[test]
-fn writes_and_reads_go_on_while_meta_is_away() {
+fn writes_and_reads_continue_while_meta_is_unavailable() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
@@ -165,7 +165,7 @@ fn writes_and_reads_go_on_while_meta_is_away() {
 }
 
 #[test]
-fn rules_go_on_after_a_shard_had_no_majority_for_five_minutes() {
+fn rules_resume_after_a_shard_had_no_quorum_for_five_minutes() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
@@ -174,7 +174,7 @@ fn rules_go_on_after_a_shard_had_no_majority_for_five_minutes() {
 }
 
 #[test]
-fn a_bucket_stays_as_large_as_the_retention_asks_for() {
+fn retention_bounds_the_size_of_the_bucket() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
@@ -196,26 +196,26 @@ fn a_bucket_stays_as_large_as_the_retention_asks_for() {
 }
 
 #[test]
-fn a_seed_goes_the_same_way_every_time() {
+fn a_seed_is_deterministic() {
     for seed in [3, 4] {
-        let (once, again) = (elsewhere(seed, 5, ""), elsewhere(seed, 5, ""));
+        let (once, again) = (run_in_subprocess(seed, 5, ""), run_in_subprocess(seed, 5, ""));
         assert_eq!(once, again);
-        assert_ne!(once.trace, elsewhere(seed + 2, 5, "").trace);
+        assert_ne!(once.trace, run_in_subprocess(seed + 2, 5, "").trace);
     }
 }
 
 /// Runs seeds until one of `invariants` detects a planted mistake, starting at `likely` to save time.
-fn noticed(planted: &str, likely: u64, invariants: &[&str]) {
-    noticed_in(SECONDS, planted, likely, invariants);
+fn assert_detected(planted: &str, likely: u64, invariants: &[&str]) {
+    assert_detected_in(SECONDS, planted, likely, invariants);
 }
 
 /// Like `assert_detected`, with a fault phase of `seconds`.
-fn noticed_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
+fn assert_detected_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
     let seeds: Vec<_> = (likely..likely + 40).map(|seed| (seed, seconds)).collect();
     for some in seeds.chunks(2) {
-        let verdicts = all(some, planted);
-        let said = verdicts.iter().flat_map(|v| &v.violations);
-        if said.clone().any(|how| invariants.iter().any(|i| how.starts_with(i))) {
+        let verdicts = run_seeds(some, planted);
+        let reported = verdicts.iter().flat_map(|v| &v.violations);
+        if reported.clone().any(|details| invariants.iter().any(|i| details.starts_with(i))) {
             return;
         }
     }
@@ -223,56 +223,56 @@ fn noticed_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
 }
 
 #[test]
-fn an_answer_before_the_sync_is_noticed() {
-    noticed("ack-before-sync", 18, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+fn an_ack_before_the_sync_is_noticed() {
+    assert_detected("ack-before-sync", 18, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
 fn a_skipped_read_index_is_noticed() {
-    noticed("skipped-read-index", 2, &["reads_see_acks"]);
+    assert_detected("skipped-read-index", 2, &["reads_see_acks"]);
 }
 
 #[test]
 fn a_vote_that_is_not_synced_is_noticed() {
-    noticed("vote-not-synced", 7, &["promises_are_kept", "leaders_are_elected"]);
+    assert_detected("vote-not-synced", 7, &["promises_are_kept", "leaders_are_elected"]);
 }
 
 #[test]
 fn a_commit_before_its_upload_is_noticed() {
-    noticed("commit-before-upload", 2, &["catalog_and_heads_cover_once"]);
+    assert_detected("commit-before-upload", 2, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
 fn a_window_that_a_new_leader_flushes_again_is_noticed() {
-    noticed("duplicate-flush", 2, &["catalog_and_heads_cover_once"]);
+    assert_detected("duplicate-flush", 2, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
 fn late_samples_that_each_shard_judges_by_itself_are_noticed() {
-    noticed("judged-by-shards", 2, &["imports_are_stored_whole", "late_samples_are_judged_alike"]);
+    assert_detected("judged-by-shards", 2, &["imports_are_stored_whole", "late_samples_are_judged_alike"]);
 }
 
 #[test]
 fn results_of_rules_that_are_written_before_they_are_decided_are_noticed() {
-    noticed("written-before-decided", 2, &["only_decided"]);
+    assert_detected("written-before-decided", 2, &["only_decided"]);
 }
 
 #[test]
 fn a_decision_that_a_new_owner_does_not_write_again_is_noticed() {
-    noticed("not-written-again", 2, &["all_decided"]);
+    assert_detected("not-written-again", 2, &["all_decided"]);
 }
 
 #[test]
-fn slots_by_the_own_clock_are_noticed() {
-    noticed("slots-by-own-clock", 2, &["slots_have_come", "goes_on"]);
+fn slots_scheduled_by_the_local_clock_are_noticed() {
+    assert_detected("slots-by-own-clock", 2, &["slots_have_come", "goes_on"]);
 }
 
 #[test]
 fn samples_that_expire_by_the_clock_of_one_node_are_noticed() {
-    noticed_in(60, "expired-by-one-clock", 7, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 7, &["samples_are_kept"]);
 }
 
 #[test]
-fn a_living_series_that_is_ended_is_noticed() {
-    noticed("living-series-ended", 2, &["stale_once"]);
+fn a_live_series_marked_stale_is_noticed() {
+    assert_detected("living-series-ended", 2, &["stale_once"]);
 }

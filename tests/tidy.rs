@@ -9,8 +9,8 @@ use std::path::Path;
 use source::Source;
 
 /// The maximum length of a file, excluding inline tests.
-const FILE_LINES: usize = 500;
-const FUNCTION_LINES: usize = 70;
+const MAX_FILE_LINES: usize = 500;
+const MAX_FUNCTION_LINES: usize = 70;
 /// Files longer than this must document `*Invariants:*` and `*Not here:*`.
 const EXPLAINED_LINES: usize = 150;
 
@@ -22,7 +22,7 @@ const RATCHET: [(&str, usize); 0] = [];
 const FORMATS: [&str; 5] = ["chunk", "raft", "head", "block", "store"];
 
 #[test]
-fn every_module_begins_by_saying_what_it_is() {
+fn every_module_has_a_module_comment() {
     let mut wrong = Vec::new();
     for source in source::all().iter().filter(|s| !s.is_test_file()) {
         // An included format description may come first.
@@ -59,15 +59,15 @@ fn files_and_functions_stay_readable() {
     report("functions", &functions);
 
     let mut wrong = Vec::new();
-    let over = |sizes: &[(String, usize)], most: usize| {
-        sizes.iter().filter(|(_, lines)| *lines > most).cloned().collect::<Vec<_>>()
+    let over = |sizes: &[(String, usize)], limit: usize| {
+        sizes.iter().filter(|(_, lines)| *lines > limit).cloned().collect::<Vec<_>>()
     };
-    let large: Vec<_> = [over(&files, FILE_LINES), over(&functions, FUNCTION_LINES)].concat();
+    let large: Vec<_> = [over(&files, MAX_FILE_LINES), over(&functions, MAX_FUNCTION_LINES)].concat();
     for (name, lines) in &large {
         match RATCHET.iter().find(|(known, _)| known == name) {
             None => wrong.push(format!("{name} has {lines} lines: split it up")),
-            Some((_, most)) if lines > most => wrong.push(format!("{name} has grown from {most} to {lines} lines")),
-            Some((_, most)) if lines < most => {
+            Some((_, limit)) if lines > limit => wrong.push(format!("{name} has grown from {limit} to {lines} lines")),
+            Some((_, limit)) if lines < limit => {
                 wrong.push(format!("{name} has shrunk to {lines} lines: update RATCHET"))
             }
             Some(_) => {}
@@ -79,9 +79,9 @@ fn files_and_functions_stay_readable() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-fn report(what: &str, sizes: &[(String, usize)]) {
+fn report(kind: &str, sizes: &[(String, usize)]) {
     let quantile = |of: usize| sizes.get(sizes.len() * of / 100).map_or(0, |(_, lines)| *lines);
-    println!("{} {what}: median {} lines, p90 {}, largest:", sizes.len(), quantile(50), quantile(90));
+    println!("{} {kind}: median {} lines, p90 {}, largest:", sizes.len(), quantile(50), quantile(90));
     for (name, lines) in sizes.iter().rev().take(5) {
         println!("  {lines:>4} {name}");
     }
@@ -140,7 +140,7 @@ fn formats_are_described_beside_their_code() {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn links_between_documents_resolve() {
     let root = source::root();
     let mut documents = Vec::new();
     for dir in ["docs", "src"] {

@@ -11,7 +11,7 @@ use prost::Message;
 use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderValue};
 use serde_json::Value;
 
-use crate::history::Shape;
+use crate::history::WorkloadShape;
 
 /// Name of the metric that is written.
 pub const METRIC: &str = "chaos_sample";
@@ -47,7 +47,7 @@ struct Sample {
 }
 
 /// Encodes the remote-write body for one step of a batch.
-pub fn body(shape: &Shape, batch: usize, step: usize) -> Result<Vec<u8>> {
+pub fn body(shape: &WorkloadShape, batch: usize, step: usize) -> Result<Vec<u8>> {
     let t = shape.time(step);
     let label = |name: &str, value: String| Label { name: name.to_owned(), value };
     let timeseries = (0..shape.series).map(|series| TimeSeries {
@@ -63,7 +63,7 @@ pub fn body(shape: &Shape, batch: usize, step: usize) -> Result<Vec<u8>> {
 }
 
 #[derive(Debug)]
-pub enum Written {
+pub enum AttemptOutcome {
     /// The node returned 2xx.
     Acked,
     /// No connection was made: nothing was sent.
@@ -90,25 +90,25 @@ impl Api {
     }
 
     /// Sends a body of samples.
-    pub async fn write(&self, url: &str, body: Vec<u8>, patience: Duration) -> Written {
+    pub async fn write(&self, url: &str, body: Vec<u8>, timeout: Duration) -> AttemptOutcome {
         let request = self
             .client
             .post(format!("{url}/api/v1/write"))
             .header("Content-Type", "application/x-protobuf")
             .header("Content-Encoding", "snappy")
             .header("X-Prometheus-Remote-Write-Version", "0.1.0")
-            .timeout(patience)
+            .timeout(timeout)
             .body(body);
-        let answer = match request.send().await {
-            Ok(answer) => answer,
-            Err(e) if e.is_connect() => return Written::Unsent,
-            Err(e) => return Written::Unknown(chain(&e)),
+        let response = match request.send().await {
+            Ok(response) => response,
+            Err(e) if e.is_connect() => return AttemptOutcome::Unsent,
+            Err(e) => return AttemptOutcome::Unknown(chain(&e)),
         };
-        let status = answer.status().as_u16();
+        let status = response.status().as_u16();
         match status {
-            200..=299 => Written::Acked,
-            400..=499 if status != 429 => Written::Refused(format!("{status}: {}", text(answer).await)),
-            _ => Written::Unknown(format!("{status}: {}", text(answer).await)),
+            200..=299 => AttemptOutcome::Acked,
+            400..=499 if status != 429 => AttemptOutcome::Refused(format!("{status}: {}", text(response).await)),
+            _ => AttemptOutcome::Unknown(format!("{status}: {}", text(response).await)),
         }
     }
 
@@ -116,53 +116,53 @@ impl Api {
     pub async fn read(
         &self,
         url: &str,
-        shape: &Shape,
+        shape: &WorkloadShape,
         read: (usize, usize, usize),
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Vec<u8>> {
-        self.query(url, &selector(shape, read), shape.time(read.2), patience).await
+        self.query(url, &selector(shape, read), shape.time(read.2), timeout).await
     }
 
     /// Counts the samples in `read` (batch, first step, last step) with an aggregation query.
     pub async fn count(
         &self,
         url: &str,
-        shape: &Shape,
+        shape: &WorkloadShape,
         read: (usize, usize, usize),
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<usize> {
         let query = format!("sum(count_over_time({}))", selector(shape, read));
-        let answer: Value = serde_json::from_slice(&self.query(url, &query, shape.time(read.2), patience).await?)?;
-        match answer["data"]["result"].as_array().map(Vec::as_slice) {
+        let response: Value = serde_json::from_slice(&self.query(url, &query, shape.time(read.2), timeout).await?)?;
+        match response["data"]["result"].as_array().map(Vec::as_slice) {
             Some([]) => Ok(0),
             Some([sum]) => Ok(sum["value"][1].as_str().context("no number in the response")?.parse()?),
-            _ => bail!("not a sum: {answer}"),
+            _ => bail!("not a sum: {response}"),
         }
     }
 
     /// Runs an instant query and returns the response body.
-    pub async fn query(&self, url: &str, query: &str, t: i64, patience: Duration) -> Result<Vec<u8>> {
+    pub async fn query(&self, url: &str, query: &str, t: i64, timeout: Duration) -> Result<Vec<u8>> {
         let time = format!("{}.{:03}", t / 1000, t % 1000);
         let path = format!("{url}/api/v1/query");
-        let request = self.client.get(&path).query(&[("query", query), ("time", &time)]).timeout(patience);
-        let answer = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
-        if answer.status() != 200 {
-            bail!("{}: {}", answer.status().as_u16(), text(answer).await);
+        let request = self.client.get(&path).query(&[("query", query), ("time", &time)]).timeout(timeout);
+        let response = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
+        if response.status() != 200 {
+            bail!("{}: {}", response.status().as_u16(), text(response).await);
         }
-        Ok(answer.bytes().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.to_vec())
+        Ok(response.bytes().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.to_vec())
     }
 
     /// Whether a node's `/-/ready` returns 200.
     pub async fn ready(&self, url: &str) -> bool {
         let request = self.client.get(format!("{url}/-/ready")).timeout(Duration::from_secs(1));
-        request.send().await.is_ok_and(|answer| answer.status() == 200)
+        request.send().await.is_ok_and(|response| response.status() == 200)
     }
 
     /// Fetches the cluster status from a node.
     pub async fn status(&self, url: &str) -> Result<Value> {
         let request = self.client.get(format!("{url}/api/v1/cluster")).timeout(Duration::from_secs(5));
-        let answer = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
-        let mut value: Value = serde_json::from_slice(&answer.bytes().await?).context("status of the cluster")?;
+        let response = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
+        let mut value: Value = serde_json::from_slice(&response.bytes().await?).context("status of the cluster")?;
         Ok(value["data"].take())
     }
 
@@ -175,25 +175,25 @@ impl Api {
     }
 
     /// Posts to an endpoint under `/api/v1/admin`.
-    pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], patience: Duration) -> Result<()> {
-        let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(patience).form(form);
-        let answer = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", chain(&e)))?;
-        if !answer.status().is_success() {
-            bail!("{path}: {}: {}", answer.status().as_u16(), text(answer).await);
+    pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], timeout: Duration) -> Result<()> {
+        let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(timeout).form(form);
+        let response = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", chain(&e)))?;
+        if !response.status().is_success() {
+            bail!("{path}: {}: {}", response.status().as_u16(), text(response).await);
         }
         Ok(())
     }
 }
 
 /// Builds the range selector for steps `from..=to` of a batch.
-fn selector(shape: &Shape, (batch, from, to): (usize, usize, usize)) -> String {
+fn selector(shape: &WorkloadShape, (batch, from, to): (usize, usize, usize)) -> String {
     // A range selector excludes its start.
     let range = shape.time(to) - shape.time(from) + 1;
     format!("{METRIC}{{batch=\"{batch}\"}}[{range}ms]")
 }
 
-async fn text(answer: reqwest::Response) -> String {
-    let text = answer.text().await.unwrap_or_default();
+async fn text(response: reqwest::Response) -> String {
+    let text = response.text().await.unwrap_or_default();
     text.trim().chars().take(300).collect()
 }
 

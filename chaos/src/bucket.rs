@@ -28,12 +28,12 @@ const NAME: &str = "metrics";
 /// Serves as both access key and secret key.
 const KEY: &str = "chaos";
 /// Latency added to each response of a slow bucket.
-const SLOW: Duration = Duration::from_millis(2_500);
+const SLOW_DELAY: Duration = Duration::from_millis(2_500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trouble {
+pub enum BucketFault {
     /// Connections are closed as soon as they are opened or used.
-    Away,
+    Unavailable,
     /// Every response is delayed by [`SLOW_DELAY`].
     Slow,
     /// Requests cycle through: reject with 503; execute but return 500; execute but close the connection; succeed.
@@ -44,27 +44,27 @@ pub enum Trouble {
 #[derive(Debug, Clone)]
 pub struct Bucket {
     address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<FaultState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    trouble: Mutex<Option<Trouble>>,
+struct FaultState {
+    fault: Mutex<Option<BucketFault>>,
     /// Number of requests and connections affected by the current fault.
     hit: AtomicU64,
 }
 
 /// The error that closes a connection without a response.
 #[derive(Debug)]
-struct Lost;
+struct ConnectionLost;
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for ConnectionLost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("the connection is lost")
     }
 }
 
-impl std::error::Error for Lost {}
+impl std::error::Error for ConnectionLost {}
 
 type Locks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 
@@ -73,7 +73,7 @@ type Locks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 struct Server {
     objects: S3Service,
     keys: Arc<Locks>,
-    state: Arc<State>,
+    state: Arc<FaultState>,
 }
 
 impl Bucket {
@@ -110,21 +110,21 @@ impl Bucket {
     }
 
     /// Sets or clears the fault, and returns how many requests the previous fault affected.
-    pub fn set(&self, trouble: Option<Trouble>) -> u64 {
-        *self.state.trouble.lock().unwrap_or_else(PoisonError::into_inner) = trouble;
+    pub fn set(&self, fault: Option<BucketFault>) -> u64 {
+        *self.state.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
         self.state.hit.swap(0, Ordering::Relaxed)
     }
 }
 
-impl State {
+impl FaultState {
     /// Counts a request against the current fault; returns the fault and the request's sequence number.
-    fn hit(&self) -> Option<(Trouble, u64)> {
-        let trouble = *self.trouble.lock().unwrap_or_else(PoisonError::into_inner);
-        trouble.map(|trouble| (trouble, self.hit.fetch_add(1, Ordering::Relaxed)))
+    fn hit(&self) -> Option<(BucketFault, u64)> {
+        let fault = *self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+        fault.map(|fault| (fault, self.hit.fetch_add(1, Ordering::Relaxed)))
     }
 
-    fn is_away(&self) -> bool {
-        *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) == Some(Trouble::Away)
+    fn is_unavailable(&self) -> bool {
+        *self.fault.lock().unwrap_or_else(PoisonError::into_inner) == Some(BucketFault::Unavailable)
     }
 }
 
@@ -134,48 +134,48 @@ impl Server {
         loop {
             // A failed accept affects one connection, which its client retries.
             let Ok((stream, _)) = listener.accept().await else { continue };
-            if self.state.is_away() {
+            if self.state.is_unavailable() {
                 self.state.hit();
                 continue;
             }
-            tokio::spawn(self.clone().converse(stream));
+            tokio::spawn(self.clone().serve_connection(stream));
         }
     }
 
-    async fn converse(self, stream: TcpStream) {
-        let answer = hyper::service::service_fn(|request| self.answer(request));
+    async fn serve_connection(self, stream: TcpStream) {
+        let handle = hyper::service::service_fn(|request| self.handle(request));
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
-            .serve_connection(TokioIo::new(stream), answer);
+            .serve_connection(TokioIo::new(stream), handle);
         // An error only means that the connection closed, often on purpose.
         let _ = connection.await;
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Body>, Lost> {
+    async fn handle(&self, request: Request<Incoming>) -> Result<Response<Body>, ConnectionLost> {
         match self.state.hit() {
-            None => Ok(self.act(request).await),
-            Some((Trouble::Away, _)) => Err(Lost),
-            Some((Trouble::Slow, _)) => {
-                tokio::time::sleep(SLOW).await;
-                Ok(self.act(request).await)
+            None => Ok(self.execute(request).await),
+            Some((BucketFault::Unavailable, _)) => Err(ConnectionLost),
+            Some((BucketFault::Slow, _)) => {
+                tokio::time::sleep(SLOW_DELAY).await;
+                Ok(self.execute(request).await)
             }
-            Some((Trouble::Failing, n)) => match n % 4 {
+            Some((BucketFault::Failing, n)) => match n % 4 {
                 0 => Ok(failed(StatusCode::SERVICE_UNAVAILABLE)),
                 1 => {
-                    self.act(request).await;
+                    self.execute(request).await;
                     Ok(failed(StatusCode::INTERNAL_SERVER_ERROR))
                 }
                 2 => {
-                    self.act(request).await;
-                    Err(Lost)
+                    self.execute(request).await;
+                    Err(ConnectionLost)
                 }
-                _ => Ok(self.act(request).await),
+                _ => Ok(self.execute(request).await),
             },
         }
     }
 
     /// Executes the S3 request.
-    async fn act(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn execute(&self, request: Request<Incoming>) -> Response<Body> {
         let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
         let lock = writes.then(|| {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
@@ -204,20 +204,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn trouble_hits_requests_and_ends() {
+    async fn faults_affect_requests_until_cleared() {
         let dir = std::env::temp_dir().join(format!("chaos-bucket-{}", std::process::id()));
         let bucket = Bucket::start("127.0.0.1", &dir).unwrap();
         let client = reqwest::Client::new();
-        let ask = || async { client.get(format!("http://{}/{NAME}/none", bucket.address)).send().await };
+        let request = || async { client.get(format!("http://{}/{NAME}/none", bucket.address)).send().await };
         let status = |answer: reqwest::Result<reqwest::Response>| answer.unwrap().status().as_u16();
         // The request is unsigned.
-        assert_eq!(status(ask().await), 403);
-        assert_eq!(bucket.set(Some(Trouble::Away)), 0);
-        assert!(ask().await.is_err());
-        assert_ne!(bucket.set(Some(Trouble::Failing)), 0);
-        assert_eq!([status(ask().await), status(ask().await)], [503, 500]);
+        assert_eq!(status(request().await), 403);
+        assert_eq!(bucket.set(Some(BucketFault::Unavailable)), 0);
+        assert!(request().await.is_err());
+        assert_ne!(bucket.set(Some(BucketFault::Failing)), 0);
+        assert_eq!([status(request().await), status(request().await)], [503, 500]);
         assert_eq!(bucket.set(None), 2);
-        assert_eq!(status(ask().await), 403);
+        assert_eq!(status(request().await), 403);
         std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -18,9 +18,9 @@ use crate::broken;
 use crate::node::{Node, Setup, signal};
 
 /// How long a node may take to become ready, or a cluster to stabilise.
-pub const SETTLE: Duration = Duration::from_secs(120);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a graceful shutdown may take.
-const STOP: Duration = Duration::from_secs(40);
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The node URLs that clients send to.
 pub type Targets = Arc<Mutex<Vec<String>>>;
@@ -43,7 +43,7 @@ impl Cluster {
 
     /// Adds a node at a free address, starts it and waits until it is ready.
     pub async fn add(&mut self, slot: usize) -> Result<()> {
-        let node = self.make(slot);
+        let node = self.new_node(slot);
         self.nodes.insert(slot, node);
         self.start(&[slot]).await?;
         self.publish();
@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     /// Creates a node with a new identity in an address slot.
-    pub fn make(&mut self, slot: usize) -> Node {
+    pub fn new_node(&mut self, slot: usize) -> Node {
         let join = self.nodes.values().filter(|node| node.slot != slot).map(|node| node.grpc.clone()).collect();
         let generation = if self.setup.dir.join(format!("n{slot}.log")).exists() {
             self.generation += 1;
@@ -76,20 +76,20 @@ impl Cluster {
     /// Returns each node's protocol level. Levels are announced after startup, so this waits until all nodes agree and
     /// nodes with the same binary have the same level.
     pub async fn protocol_levels(&self) -> Result<BTreeMap<String, u64>> {
-        let patience = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let mut said = BTreeSet::new();
+            let mut reported = BTreeSet::new();
             for node in self.nodes.values() {
                 let status = self.api.status(&node.url).await?;
-                said.insert(levels(&status));
+                reported.insert(levels(&status));
             }
-            if let (Some(levels), 1) = (said.first(), said.len())
+            if let (Some(levels), 1) = (reported.first(), reported.len())
                 && self.agree(levels)
             {
                 return Ok(levels.clone());
             }
-            if Instant::now() > patience {
-                return Err(broken!("nodes do not report the protocol levels of their binaries: {said:?}"));
+            if Instant::now() > deadline {
+                return Err(broken!("nodes do not report the protocol levels of their binaries: {reported:?}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -124,15 +124,15 @@ impl Cluster {
 
     /// Waits until a node is ready.
     pub async fn ready(&mut self, slot: usize) -> Result<()> {
-        let patience = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         let api = self.api.clone();
         let node = self.node(slot)?;
         while !api.ready(&node.url).await {
-            if let Some(status) = node.ended() {
+            if let Some(status) = node.exit_status() {
                 return Err(broken!("{} exited during startup: {status}", node.name));
             }
-            if Instant::now() > patience {
-                return Err(broken!("{} is not ready after {SETTLE:?}", node.name));
+            if Instant::now() > deadline {
+                return Err(broken!("{} is not ready after {SETTLE_TIMEOUT:?}", node.name));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -142,11 +142,11 @@ impl Cluster {
     /// Kills nodes simultaneously and reaps their processes.
     pub async fn kill(&mut self, slots: &[usize]) -> Result<()> {
         for slot in slots {
-            self.node(*slot)?.still_runs()?;
+            self.node(*slot)?.check_running()?;
         }
         self.signal(slots, "KILL").await?;
         for slot in slots {
-            self.node(*slot)?.wait(STOP).await?;
+            self.node(*slot)?.wait(STOP_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -155,7 +155,7 @@ impl Cluster {
     pub async fn stop(&mut self, slot: usize) -> Result<()> {
         self.signal(&[slot], "TERM").await?;
         let node = self.node(slot)?;
-        let status = node.wait(STOP).await?;
+        let status = node.wait(STOP_TIMEOUT).await?;
         if status != "exit status: 0" {
             return Err(broken!("{} exited with {status} after SIGTERM", node.name));
         }
@@ -185,7 +185,7 @@ impl Cluster {
     }
 
     /// The number of groups each node leads, by address slot, as reported by the reachable nodes.
-    pub async fn leads(&self) -> BTreeMap<usize, usize> {
+    pub async fn leader_counts(&self) -> BTreeMap<usize, usize> {
         let mut leaders: BTreeMap<String, u64> = BTreeMap::new();
         let mut ids: BTreeMap<u64, usize> = BTreeMap::new();
         for node in self.nodes.values() {
@@ -202,33 +202,33 @@ impl Cluster {
                 }
             }
         }
-        let mut leads = BTreeMap::new();
+        let mut leader_counts = BTreeMap::new();
         for slot in leaders.values().filter_map(|id| ids.get(id)) {
-            *leads.entry(*slot).or_default() += 1;
+            *leader_counts.entry(*slot).or_default() += 1;
         }
-        leads
+        leader_counts
     }
 
     /// Waits until every shard's membership matches its placement, according to every node that hosts a replica of it.
-    pub async fn at_rest(&mut self) -> Result<()> {
-        let patience = Instant::now() + SETTLE;
+    pub async fn wait_until_stable(&mut self) -> Result<()> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let mut restless = None;
+            let mut unstable = None;
             for node in self.nodes.values_mut() {
-                node.still_runs()?;
+                node.check_running()?;
             }
             for node in self.nodes.values() {
-                restless = match self.api.status(&node.url).await {
+                unstable = match self.api.status(&node.url).await {
                     Ok(status) => unsettled(&status, self.nodes.len()).map(|text| format!("{}: {text}", node.name)),
                     Err(e) => Some(format!("{}: {e:#}", node.name)),
                 };
-                if restless.is_some() {
+                if unstable.is_some() {
                     break;
                 }
             }
-            let Some(restless) = restless else { return Ok(()) };
-            if Instant::now() > patience {
-                return Err(broken!("the cluster did not stabilise within {SETTLE:?}: {restless}"));
+            let Some(unstable) = unstable else { return Ok(()) };
+            if Instant::now() > deadline {
+                return Err(broken!("the cluster did not stabilise within {SETTLE_TIMEOUT:?}: {unstable}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -236,16 +236,16 @@ impl Cluster {
 
     /// Requests a cluster change, trying the running nodes until one accepts it.
     pub async fn change(&self, path: &str, form: &[(&str, &str)]) -> Result<()> {
-        let patience = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let mut error = anyhow::anyhow!("no node is running");
-            for node in self.nodes.values().filter(|node| node.runs() && !node.paused) {
+            for node in self.nodes.values().filter(|node| node.is_running() && !node.paused) {
                 match self.api.admin(&node.url, &format!("cluster/{path}"), form, Duration::from_secs(20)).await {
                     Ok(()) => return Ok(()),
                     Err(e) => error = e,
                 }
             }
-            if Instant::now() > patience {
+            if Instant::now() > deadline {
                 return Err(error);
             }
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -255,15 +255,15 @@ impl Cluster {
     /// Flushes every node to the bucket.
     pub async fn flush(&self) -> Result<()> {
         for node in self.nodes.values() {
-            let flushed = self.api.admin(&node.url, "flush", &[], SETTLE).await;
+            let flushed = self.api.admin(&node.url, "flush", &[], SETTLE_TIMEOUT).await;
             flushed.with_context(|| format!("flush of {}", node.name))?;
         }
         Ok(())
     }
 
     /// Waits until a node holds no shard replicas.
-    pub async fn drained(&self, name: &str) -> Result<()> {
-        let patience = Instant::now() + SETTLE;
+    pub async fn wait_until_drained(&self, name: &str) -> Result<()> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
             let mut holds = BTreeSet::new();
             for node in self.nodes.values() {
@@ -278,8 +278,8 @@ impl Cluster {
             if holds.is_empty() {
                 return Ok(());
             }
-            if Instant::now() > patience {
-                return Err(broken!("{name} still holds {holds:?} {SETTLE:?} after it was drained"));
+            if Instant::now() > deadline {
+                return Err(broken!("{name} still holds {holds:?} {SETTLE_TIMEOUT:?} after it was drained"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_without_its_members_is_not_at_rest() {
+    fn a_group_with_missing_members_is_not_stable() {
         let of = |members: &[u64]| {
             let replicas = |ids: &[u64]| ids.iter().map(|id| json!({"replica": id, "node": id})).collect::<Vec<_>>();
             json!({"replication": 3, "nodes": [{"status": "active"}, {"status": "active"}, {"status": "active"}],

@@ -18,61 +18,61 @@ use tun_rs::{AsyncDevice, DeviceBuilder, Layer};
 use crate::hosts::{port, run};
 
 /// Delay of a frame in each direction, in milliseconds.
-const HELD_MS: std::ops::Range<u64> = 40..120;
+const DELAY_MS: std::ops::Range<u64> = 40..120;
 /// The separate bridge for the delayed node.
-const APART: &str = "br1";
-const ENDS: [&str; 2] = ["d0", "d1"];
+const DELAY_BRIDGE: &str = "br1";
+const TAP_DEVICES: [&str; 2] = ["d0", "d1"];
 /// Maximum size of a frame.
-const FRAME: usize = 65_536;
+const MAX_FRAME_BYTES: usize = 65_536;
 
 /// A delay that lasts until [`Delay::end`].
 pub struct Delay {
     slot: usize,
     frames: Arc<AtomicU64>,
-    ways: [JoinHandle<()>; 2],
+    forwarders: [JoinHandle<()>; 2],
 }
 
 impl Delay {
     /// Starts delaying a node's traffic in both directions.
     pub async fn begin(slot: usize) -> Result<Self> {
-        let [here, there] = [device(ENDS[0])?, device(ENDS[1])?].map(Arc::new);
-        ip(&format!("link add {APART} type bridge")).await?;
-        ip(&format!("link set {} master br0 up", ENDS[0])).await?;
-        ip(&format!("link set {} master {APART} up", ENDS[1])).await?;
-        ip(&format!("link set {APART} up")).await?;
-        ip(&format!("link set {} master {APART}", port(slot))).await?;
+        let [here, there] = [device(TAP_DEVICES[0])?, device(TAP_DEVICES[1])?].map(Arc::new);
+        ip(&format!("link add {DELAY_BRIDGE} type bridge")).await?;
+        ip(&format!("link set {} master br0 up", TAP_DEVICES[0])).await?;
+        ip(&format!("link set {} master {DELAY_BRIDGE} up", TAP_DEVICES[1])).await?;
+        ip(&format!("link set {DELAY_BRIDGE} up")).await?;
+        ip(&format!("link set {} master {DELAY_BRIDGE}", port(slot))).await?;
         let frames = Arc::new(AtomicU64::new(0));
-        let way = |from: &Arc<AsyncDevice>, to: &Arc<AsyncDevice>| {
-            tokio::spawn(hold_back(Arc::clone(from), Arc::clone(to), Arc::clone(&frames)))
+        let forwarder = |from: &Arc<AsyncDevice>, to: &Arc<AsyncDevice>| {
+            tokio::spawn(forward_delayed(Arc::clone(from), Arc::clone(to), Arc::clone(&frames)))
         };
-        let ways = [way(&here, &there), way(&there, &here)];
-        Ok(Self { slot, frames, ways })
+        let forwarders = [forwarder(&here, &there), forwarder(&there, &here)];
+        Ok(Self { slot, frames, forwarders })
     }
 
     /// Ends the delay and returns the number of delayed frames.
     pub async fn end(self) -> Result<u64> {
         // Let in-flight frames arrive.
-        tokio::time::sleep(Duration::from_millis(HELD_MS.end)).await;
+        tokio::time::sleep(Duration::from_millis(DELAY_MS.end)).await;
         ip(&format!("link set {} master br0", port(self.slot))).await?;
-        ip(&format!("link delete {APART}")).await?;
-        for way in self.ways {
-            way.abort();
+        ip(&format!("link delete {DELAY_BRIDGE}")).await?;
+        for forwarder in self.forwarders {
+            forwarder.abort();
             // Wait for the aborted task to drop the devices.
-            let _ = way.await;
+            let _ = forwarder.await;
         }
         Ok(self.frames.load(Ordering::Relaxed))
     }
 }
 
-async fn hold_back(from: Arc<AsyncDevice>, to: Arc<AsyncDevice>, frames: Arc<AtomicU64>) {
-    let mut frame = vec![0; FRAME];
+async fn forward_delayed(from: Arc<AsyncDevice>, to: Arc<AsyncDevice>, frames: Arc<AtomicU64>) {
+    let mut frame = vec![0; MAX_FRAME_BYTES];
     // An error means that the device was removed.
     while let Ok(length) = from.recv(&mut frame).await {
         frames.fetch_add(1, Ordering::Relaxed);
         let (frame, to) = (frame[..length].to_vec(), Arc::clone(&to));
-        let held = Duration::from_millis(rand::rng().random_range(HELD_MS));
+        let delay = Duration::from_millis(rand::rng().random_range(DELAY_MS));
         tokio::spawn(async move {
-            tokio::time::sleep(held).await;
+            tokio::time::sleep(delay).await;
             let _ = to.send(&frame).await;
         });
     }
@@ -83,6 +83,6 @@ fn device(name: &str) -> Result<AsyncDevice> {
     built.with_context(|| format!("creating the TAP device {name}"))
 }
 
-async fn ip(words: &str) -> Result<()> {
-    run(Command::new("ip").args(words.split(' ')), None).await.map(drop)
+async fn ip(args: &str) -> Result<()> {
+    run(Command::new("ip").args(args.split(' ')), None).await.map(drop)
 }

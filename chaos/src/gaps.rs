@@ -10,12 +10,12 @@ pub fn longest(successes: &[u64], from: u64, to: u64) -> u64 {
     let begin = successes.partition_point(|t| *t < from);
     let end = successes.partition_point(|t| *t <= to);
     let mut last = from;
-    let mut most = 0;
+    let mut max_gap = 0;
     for t in successes.get(begin..end).unwrap_or_default().iter().copied().chain([to]) {
-        most = most.max(t.saturating_sub(last));
+        max_gap = max_gap.max(t.saturating_sub(last));
         last = t;
     }
-    most
+    max_gap
 }
 
 /// The percentage of seconds between `from` and `to` with at least one success.
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_begins_where_one_looks_and_ends_where_one_stops_looking() {
+    fn gaps_are_clipped_to_the_range() {
         let successes = [0, 100, 1_000, 1_100, 5_000];
         assert_eq!(longest(&successes, 100, 1_100), 900);
         assert_eq!(longest(&successes, 500, 1_100), 500);

@@ -7,20 +7,20 @@
 
 /// The outcome of writing one step of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum WriteOutcome {
     /// Nothing was sent at this time.
     Never,
     /// Failed before any byte was sent: the samples must be absent.
     Fail,
     /// Unknown or still in flight: the samples may be present.
-    Info,
+    Unknown,
     /// Acknowledged: the samples must be present from now on.
     Ok,
 }
 
 /// The parameters of the generated samples.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
+pub struct WorkloadShape {
     /// Determines all sample values.
     pub seed: u64,
     /// Timestamp of step 0, Unix milliseconds.
@@ -32,7 +32,7 @@ pub struct Shape {
     pub series: usize,
 }
 
-impl Shape {
+impl WorkloadShape {
     /// Timestamp of a step.
     pub fn time(&self, step: usize) -> i64 {
         self.base + step as i64 * self.step_ms
@@ -57,12 +57,12 @@ impl Shape {
 /// The outcomes of everything that was sent.
 #[derive(Debug)]
 pub struct History {
-    pub shape: Shape,
-    outcomes: Vec<Vec<Outcome>>,
+    pub shape: WorkloadShape,
+    outcomes: Vec<Vec<WriteOutcome>>,
 }
 
 impl History {
-    pub fn new(shape: Shape) -> Self {
+    pub fn new(shape: WorkloadShape) -> Self {
         Self { shape, outcomes: vec![Vec::new(); shape.batches] }
     }
 
@@ -70,21 +70,21 @@ impl History {
     pub fn sending(&mut self, batch: usize, step: usize) {
         let outcomes = &mut self.outcomes[batch];
         if outcomes.len() <= step {
-            outcomes.resize(step + 1, Outcome::Never);
+            outcomes.resize(step + 1, WriteOutcome::Never);
         }
-        if outcomes[step] != Outcome::Ok {
-            outcomes[step] = Outcome::Info;
+        if outcomes[step] != WriteOutcome::Ok {
+            outcomes[step] = WriteOutcome::Unknown;
         }
     }
 
     /// Records the outcome of a step whose outcome was unknown.
-    pub fn ended(&mut self, batch: usize, step: usize, outcome: Outcome) {
+    pub fn record_outcome(&mut self, batch: usize, step: usize, outcome: WriteOutcome) {
         self.outcomes[batch][step] = outcome;
     }
 
     /// The outcomes of steps `from..=to` of a batch.
-    pub fn slice(&self, batch: usize, from: usize, to: usize) -> Vec<Outcome> {
-        (from..=to).map(|step| self.outcomes[batch].get(step).copied().unwrap_or(Outcome::Never)).collect()
+    pub fn slice(&self, batch: usize, from: usize, to: usize) -> Vec<WriteOutcome> {
+        (from..=to).map(|step| self.outcomes[batch].get(step).copied().unwrap_or(WriteOutcome::Never)).collect()
     }
 
     /// Number of steps of the longest batch.
@@ -96,11 +96,11 @@ impl History {
     pub fn last_ok(&self, batch: usize, before: usize) -> Option<usize> {
         let outcomes = &self.outcomes[batch];
         let end = outcomes.len().min(before + 1);
-        outcomes[..end].iter().rposition(|o| *o == Outcome::Ok)
+        outcomes[..end].iter().rposition(|o| *o == WriteOutcome::Ok)
     }
 
     /// Number of samples with this outcome.
-    pub fn samples(&self, outcome: Outcome) -> usize {
+    pub fn samples(&self, outcome: WriteOutcome) -> usize {
         self.outcomes.iter().flatten().filter(|o| **o == outcome).count() * self.shape.series
     }
 }

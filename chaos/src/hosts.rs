@@ -32,17 +32,17 @@ pub enum Hosts {
 
 impl Hosts {
     /// Creates one namespace for the bridge and one for each of `n` nodes.
-    pub async fn make(n: usize) -> Result<Self> {
+    pub async fn create(n: usize) -> Result<Self> {
         let prefix = format!("mlc{}", std::process::id());
         let this = Self::Namespaces(prefix.clone());
-        let made = this.fill(&prefix, n).await;
-        if made.is_err() {
+        let created = this.set_up(&prefix, n).await;
+        if created.is_err() {
             this.remove(n).await;
         }
-        made.map(|()| this)
+        created.map(|()| this)
     }
 
-    async fn fill(&self, prefix: &str, n: usize) -> Result<()> {
+    async fn set_up(&self, prefix: &str, n: usize) -> Result<()> {
         let switch = format!("{prefix}sw");
         ip(&["netns", "add", &switch]).await?;
         ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"]).await?;
@@ -116,7 +116,7 @@ impl Hosts {
     }
 
     /// Drops this percentage of the packets that a node sends to the others.
-    pub async fn lose(&self, slot: usize, per_cent: u32) -> Result<()> {
+    pub async fn drop_packets(&self, slot: usize, per_cent: u32) -> Result<()> {
         nft(&format!(
             "add rule bridge chaos loss iifname {} numgen random mod 100 < {per_cent} counter drop\n",
             port(slot)

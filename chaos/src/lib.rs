@@ -36,9 +36,9 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::hosts::Hosts;
-use crate::report::Word;
+use crate::report::Verdict;
 use crate::run::Plan;
-use crate::schedule::{Kind, Means, Profile};
+use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
 chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long] [--seed N] [--dir DIR] [--seconds N]
@@ -105,68 +105,68 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     let mut args = args;
     let profile = Profile::named("short").context("no profile")?;
     let (shards, dir) = (6, PathBuf::new());
-    let mut found = Options { profile, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
+    let mut parsed = Options { profile, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
     let (mut only, mut seconds) = (None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().with_context(|| format!("{flag} needs a value"));
         match flag.as_str() {
             "--profile" => {
                 let name = value()?;
-                found.profile = Profile::named(&name)
+                parsed.profile = Profile::named(&name)
                     .with_context(|| format!("no profile {name:?}, expected one of {:?}", Profile::NAMES))?;
             }
-            "--seed" => found.seed = value()?.parse().context("--seed")?,
-            "--dir" => found.dir = value()?.into(),
+            "--seed" => parsed.seed = value()?.parse().context("--seed")?,
+            "--dir" => parsed.dir = value()?.into(),
             "--seconds" => seconds = Some(value()?.parse().context("--seconds")?),
-            "--shards" => found.shards = value()?.parse().context("--shards")?,
+            "--shards" => parsed.shards = value()?.parse().context("--shards")?,
             "--only" => only = Some(value()?),
-            "--loopback" => found.loopback = true,
-            "--keep" => found.keep = true,
-            "--inside" => found.inside = Some(value()?),
+            "--loopback" => parsed.loopback = true,
+            "--keep" => parsed.keep = true,
+            "--inside" => parsed.inside = Some(value()?),
             _ => bail!("unknown flag {flag:?}"),
         }
     }
-    found.profile.seconds = seconds.unwrap_or(found.profile.seconds);
+    parsed.profile.seconds = seconds.unwrap_or(parsed.profile.seconds);
     if let Some(only) = only {
         let known = Profile::named("long").context("no profile")?.kinds;
-        let kind = |name: &str| known.iter().copied().find(|kind: &Kind| kind.name() == name);
+        let kind = |name: &str| known.iter().copied().find(|kind: &FaultKind| kind.name() == name);
         let kinds = only.split(',').map(|name| kind(name).with_context(|| format!("--only: no fault {name:?}")));
-        found.profile.kinds = kinds.collect::<Result<_>>()?;
+        parsed.profile.kinds = kinds.collect::<Result<_>>()?;
     }
-    if found.dir.as_os_str().is_empty() {
-        found.dir = PathBuf::from(format!("target/chaos/{}-{}", found.profile.name, found.seed));
+    if parsed.dir.as_os_str().is_empty() {
+        parsed.dir = PathBuf::from(format!("target/chaos/{}-{}", parsed.profile.name, parsed.seed));
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 /// Creates the namespaces and re-executes inside them, or runs on loopback.
 async fn start(options: Options) -> Result<ExitCode> {
     if let Some(prefix) = options.inside.clone() {
-        return carry_out(options, Hosts::Namespaces(prefix)).await;
+        return execute(options, Hosts::Namespaces(prefix)).await;
     }
     if options.loopback {
         return on_loopback(options).await;
     }
-    let mut ended = ended()?;
-    let hosts = match Hosts::make(options.profile.most).await {
+    let mut shutdown_signals = shutdown_signals()?;
+    let hosts = match Hosts::create(options.profile.max_nodes).await {
         Ok(hosts) => hosts,
         Err(e) => {
             println!("no network namespaces: {e:#}");
             return on_loopback(options).await;
         }
     };
-    let outcome = inside(&hosts, &mut ended).await;
-    hosts.remove(options.profile.most).await;
+    let outcome = inside(&hosts, &mut shutdown_signals).await;
+    hosts.remove(options.profile.max_nodes).await;
     outcome
 }
 
 async fn on_loopback(options: Options) -> Result<ExitCode> {
     let port = 12_000 + (std::process::id() % 10_000) as u16 * 2;
-    carry_out(options, Hosts::Loopback(port)).await
+    execute(options, Hosts::Loopback(port)).await
 }
 
 /// Re-executes this program in the bridge's namespace. Its mounts disappear when it exits.
-async fn inside(hosts: &Hosts, ended: &mut Ended) -> Result<ExitCode> {
+async fn inside(hosts: &Hosts, shutdown_signals: &mut ShutdownSignals) -> Result<ExitCode> {
     let Hosts::Namespaces(prefix) = hosts else { bail!("BUG: there is no namespace to enter") };
     let mut child = Command::new("ip")
         .args(["netns", "exec", &format!("{prefix}sw")])
@@ -177,7 +177,7 @@ async fn inside(hosts: &Hosts, ended: &mut Ended) -> Result<ExitCode> {
         .context("entering the namespace")?;
     let status = tokio::select! {
         status = child.wait() => status?,
-        () = ended.next() => {
+        () = shutdown_signals.next() => {
             if let Some(pid) = child.id() {
                 hosts::run(Command::new("kill").args(["-TERM", &pid.to_string()]), None).await?;
             }
@@ -187,9 +187,9 @@ async fn inside(hosts: &Hosts, ended: &mut Ended) -> Result<ExitCode> {
     Ok(status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::from(2), ExitCode::from))
 }
 
-async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
+async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let binary = program("METROLITH_BIN")?.context("set METROLITH_BIN to the binary to test")?;
-    let older = match options.profile.kinds.contains(&Kind::Upgrade) {
+    let older = match options.profile.kinds.contains(&FaultKind::Upgrade) {
         true => Some(program("METROLITH_OLD_BIN")?.context("set METROLITH_OLD_BIN to the binary to upgrade from")?),
         false => None,
     };
@@ -198,23 +198,23 @@ async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
     }
     std::fs::create_dir_all(&options.dir)?;
     let dir = options.dir.canonicalize()?;
-    let there = |path: &str| Path::new(path).exists();
-    let (strace, faketime) = (there("/usr/bin/strace"), there(FAKETIME));
-    let means = Means { namespaces: hosts.namespaces(), tap: there("/dev/net/tun"), strace, faketime };
-    let impossible = |kind: &Kind| Some((*kind, kind.impossible(means)?));
-    let mut left_out: Vec<(Kind, &'static str)> = options.profile.kinds.iter().filter_map(impossible).collect();
+    let exists = |path: &str| Path::new(path).exists();
+    let (strace, faketime) = (exists("/usr/bin/strace"), exists(FAKETIME));
+    let capabilities = Capabilities { namespaces: hosts.namespaces(), tap: exists("/dev/net/tun"), strace, faketime };
+    let impossible = |kind: &FaultKind| Some((*kind, kind.unsupported_reason(capabilities)?));
+    let mut left_out: Vec<(FaultKind, &'static str)> = options.profile.kinds.iter().filter_map(impossible).collect();
     left_out.dedup();
-    for (kind, why) in &left_out {
-        println!("left out: {} {why}", kind.name());
+    for (kind, reason) in &left_out {
+        println!("left out: {} {reason}", kind.name());
     }
     if hosts.namespaces() && !left_out.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
         bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
     }
     let kinds = &options.profile.kinds;
-    if kinds.contains(&Kind::DiskFull) && hosts.namespaces() {
+    if kinds.contains(&FaultKind::DiskFull) && hosts.namespaces() {
         faults::mount(&dir.join("n0")).await?;
     }
-    let faketime = (faketime && kinds.contains(&Kind::Skew)).then(|| PathBuf::from(FAKETIME));
+    let faketime = (faketime && kinds.contains(&FaultKind::Skew)).then(|| PathBuf::from(FAKETIME));
     let setpriv = Path::new("/usr/bin/setpriv").exists();
     let bucket = bucket::Bucket::start(hosts.bucket(), &dir.join("bucket"))?;
     let (shards, run_dir) = (options.shards, dir.clone());
@@ -223,18 +223,18 @@ async fn carry_out(options: Options, hosts: Hosts) -> Result<ExitCode> {
         groups => Some(rules::Rules::start(hosts.bucket(), &dir, groups).await?),
     };
     let setup = node::Setup { binary, older, dir: run_dir, hosts, bucket, faketime, shards, setpriv, rules };
-    let mut ended = ended()?;
+    let mut shutdown_signals = shutdown_signals()?;
     let plan = Plan { profile: options.profile, seed: options.seed, setup, left_out };
-    let (word, met) = run::run(plan, async move { ended.next().await }).await?;
+    let (verdict, met) = run::run(plan, async move { shutdown_signals.next().await }).await?;
     println!("results are in {}", dir.display());
-    if word == Word::Valid && !options.keep {
-        forget(&dir)?;
+    if verdict == Verdict::Valid && !options.keep {
+        remove_data(&dir)?;
     }
-    Ok(ExitCode::from(match word {
-        Word::Valid if met => 0,
-        Word::Valid => 3,
-        Word::Invalid => 1,
-        Word::Unknown => 2,
+    Ok(ExitCode::from(match verdict {
+        Verdict::Valid if met => 0,
+        Verdict::Valid => 3,
+        Verdict::Invalid => 1,
+        Verdict::Unknown => 2,
     }))
 }
 
@@ -245,7 +245,7 @@ fn program(variable: &str) -> Result<Option<PathBuf>> {
 }
 
 /// Removes the data of a valid run, keeping logs and reports.
-fn forget(dir: &Path) -> Result<()> {
+fn remove_data(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if !path.is_dir() {
@@ -260,13 +260,13 @@ fn forget(dir: &Path) -> Result<()> {
 }
 
 /// Listens for Ctrl-C and SIGTERM.
-struct Ended(tokio::signal::unix::Signal, tokio::signal::unix::Signal);
+struct ShutdownSignals(tokio::signal::unix::Signal, tokio::signal::unix::Signal);
 
-fn ended() -> Result<Ended> {
-    Ok(Ended(signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?))
+fn shutdown_signals() -> Result<ShutdownSignals> {
+    Ok(ShutdownSignals(signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?))
 }
 
-impl Ended {
+impl ShutdownSignals {
     async fn next(&mut self) {
         tokio::select! {
             _ = self.0.recv() => {}
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_understood_is_named_and_nothing_starts() {
+    fn invalid_arguments_are_reported() {
         let cases = [
             (vec!["--profile", "shrot"], "no profile \"shrot\", expected one of"),
             (vec!["--only", "kill-leader,cat"], "--only: no fault \"cat\""),
@@ -289,8 +289,8 @@ mod tests {
         ];
         for (args, reason) in cases {
             let refused = options(args.iter().map(|arg| (*arg).to_owned())).err();
-            let said = refused.map_or_else(String::new, |e| format!("{e:#}"));
-            assert!(said.contains(reason), "{args:?}: {said}");
+            let message = refused.map_or_else(String::new, |e| format!("{e:#}"));
+            assert!(message.contains(reason), "{args:?}: {message}");
         }
     }
 }

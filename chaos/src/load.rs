@@ -18,26 +18,26 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::api::{Api, Written, body};
-use crate::check::{self, Asked};
+use crate::api::{Api, AttemptOutcome, body};
+use crate::check::{self, ReadContext};
 use crate::cluster::Targets;
-use crate::history::{History, Outcome};
+use crate::history::{History, WriteOutcome};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum attempts per request, each to a random node.
-const TRIES: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// Maximum concurrent requests per batch; a step that gets no permit is skipped.
-const IN_FLIGHT: usize = 32;
-const READ_EVERY: Duration = Duration::from_millis(70);
-const READINESS_EVERY: Duration = Duration::from_millis(200);
+const MAX_IN_FLIGHT: usize = 32;
+const READ_INTERVAL: Duration = Duration::from_millis(70);
+const READINESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of steps in a typical read, and in an occasional long one.
 const READ_STEPS: (usize, usize) = (30, 300);
 /// Maximum number of violation messages, and of distinct error messages, to keep.
-const KEPT: usize = 20;
+const MAX_MESSAGES: usize = 20;
 
 /// Statistics and violations recorded by the clients.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ClientStats {
     /// Times of acknowledgements in milliseconds since the start, in order.
     pub acks: Vec<u64>,
     /// When each node last acknowledged something.
@@ -53,19 +53,19 @@ pub struct Seen {
     /// Steps that no node acknowledged.
     pub given_up: u64,
     /// Failed reads, excluding connection failures.
-    pub unanswered: u64,
+    pub failed_reads: u64,
     /// The first distinct errors: message, count and time of first occurrence.
     pub errors: Vec<(String, u64, u64)>,
     /// Messages of the first violations.
     pub violations: Vec<String>,
     /// Total number of violations.
-    pub broken: u64,
+    pub violation_count: u64,
 }
 
-impl Seen {
+impl ClientStats {
     pub fn violation(&mut self, text: String) {
-        self.broken += 1;
-        if self.violations.len() < KEPT {
+        self.violation_count += 1;
+        if self.violations.len() < MAX_MESSAGES {
             self.violations.push(text);
         }
     }
@@ -73,7 +73,7 @@ impl Seen {
     fn error(&mut self, now: u64, text: String) {
         if let Some((_, times, _)) = self.errors.iter_mut().find(|(known, ..)| *known == text) {
             *times += 1;
-        } else if self.errors.len() < KEPT {
+        } else if self.errors.len() < MAX_MESSAGES {
             self.errors.push((text, 1, now));
         }
     }
@@ -84,7 +84,7 @@ pub struct Clients {
     pub api: Api,
     pub targets: Targets,
     history: Mutex<History>,
-    seen: Mutex<Seen>,
+    stats: Mutex<ClientStats>,
     began: Instant,
     ended: AtomicBool,
     seed: u64,
@@ -96,9 +96,9 @@ impl Clients {
     /// Creates clients that record into `history`. If `balanced`, they send only to ready nodes.
     pub fn new(api: Api, targets: Targets, history: History, balanced: bool) -> Arc<Self> {
         let (ended, seed) = (AtomicBool::new(false), history.shape.seed);
-        let (history, seen) = (Mutex::new(history), Mutex::new(Seen::default()));
+        let (history, stats) = (Mutex::new(history), Mutex::new(ClientStats::default()));
         let unready = balanced.then(Mutex::default);
-        Arc::new(Self { api, targets, history, seen, began: Instant::now(), ended, seed, unready })
+        Arc::new(Self { api, targets, history, stats, began: Instant::now(), ended, seed, unready })
     }
 
     /// Milliseconds since the clients were created.
@@ -110,8 +110,8 @@ impl Clients {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn stats(&self) -> MutexGuard<'_, ClientStats> {
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stops new requests; those in flight run to completion.
@@ -160,29 +160,29 @@ impl Clients {
             for target in self.targets() {
                 self.note_ready(&target, self.api.ready(&target).await);
             }
-            tokio::time::sleep(READINESS_EVERY).await;
+            tokio::time::sleep(READINESS_INTERVAL).await;
         }
     }
 
     async fn write_batch(self: Arc<Self>, batch: usize) {
         let shape = self.history().shape;
         let step_time = Duration::from_millis(shape.step_ms as u64);
-        let places = Arc::new(Semaphore::new(IN_FLIGHT));
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         let mut sent = JoinSet::new();
         let mut step = 0;
         while !self.ended.load(Ordering::SeqCst) {
             // Batches are spread over the time of a step.
             let due = self.began + step_time * step as u32 + step_time * batch as u32 / shape.batches as u32;
             tokio::time::sleep_until(due).await;
-            match Arc::clone(&places).try_acquire_owned() {
-                Ok(place) => {
+            match Arc::clone(&permits).try_acquire_owned() {
+                Ok(permit) => {
                     let this = Arc::clone(&self);
                     sent.spawn(async move {
                         this.write_step(batch, step).await;
-                        drop(place);
+                        drop(permit);
                     });
                 }
-                Err(_) => self.seen().skipped += 1,
+                Err(_) => self.stats().skipped += 1,
             }
             while sent.try_join_next().is_some() {}
             step += 1;
@@ -195,61 +195,62 @@ impl Clients {
         let shape = self.history().shape;
         let body = match body(&shape, batch, step) {
             Ok(body) => body,
-            Err(e) => return self.seen().error(0, format!("encoding: {e:#}")),
+            Err(e) => return self.stats().error(0, format!("encoding: {e:#}")),
         };
-        let mut left = false;
-        for _ in 0..TRIES {
+        let mut was_sent = false;
+        for _ in 0..MAX_ATTEMPTS {
             let Some(target) = self.any_target(&mut rng) else { break };
             self.history().sending(batch, step);
-            match self.api.write(&target, body.clone(), PATIENCE).await {
-                Written::Acked => {
+            match self.api.write(&target, body.clone(), REQUEST_TIMEOUT).await {
+                AttemptOutcome::Acked => {
                     // Record the outcome only after the acknowledgement: a reader that sees it must find the samples.
-                    self.history().ended(batch, step, Outcome::Ok);
+                    self.history().record_outcome(batch, step, WriteOutcome::Ok);
                     let now = self.now();
-                    let mut seen = self.seen();
-                    seen.served.insert(target, now);
-                    return seen.acks.push(now);
+                    let mut stats = self.stats();
+                    stats.served.insert(target, now);
+                    return stats.acks.push(now);
                 }
-                Written::Unsent => {
+                AttemptOutcome::Unsent => {
                     self.note_ready(&target, false);
-                    self.seen().unsent += 1;
-                    if !left {
-                        self.history().ended(batch, step, Outcome::Fail);
+                    self.stats().unsent += 1;
+                    if !was_sent {
+                        self.history().record_outcome(batch, step, WriteOutcome::Fail);
                     }
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-                Written::Unknown(text) => {
-                    left = true;
-                    let mut seen = self.seen();
-                    seen.unknown += 1;
-                    seen.error(self.now(), format!("write: {text}"));
+                AttemptOutcome::Unknown(text) => {
+                    was_sent = true;
+                    let mut stats = self.stats();
+                    stats.unknown += 1;
+                    stats.error(self.now(), format!("write: {text}"));
                 }
-                Written::Refused(text) => {
+                AttemptOutcome::Refused(text) => {
                     let t = shape.time(step);
-                    return self.seen().violation(format!("batch {batch} at {t}: refused by {target}: {text}"));
+                    return self.stats().violation(format!("batch {batch} at {t}: refused by {target}: {text}"));
                 }
             }
             // Some clients give up, which leaves the outcome unknown.
-            if left && self.unready.is_none() && rng.random_bool(0.25) {
+            if was_sent && self.unready.is_none() && rng.random_bool(0.25) {
                 break;
             }
         }
-        self.seen().given_up += 1;
+        self.stats().given_up += 1;
     }
 
     async fn read_all(self: Arc<Self>) {
         let mut rng = StdRng::seed_from_u64(!self.seed);
-        let places = Arc::new(Semaphore::new(IN_FLIGHT));
+        let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
         let mut sent = JoinSet::new();
         while !self.ended.load(Ordering::SeqCst) {
-            tokio::time::sleep(READ_EVERY).await;
-            let (Some(target), Ok(place)) = (self.any_target(&mut rng), Arc::clone(&places).try_acquire_owned()) else {
+            tokio::time::sleep(READ_INTERVAL).await;
+            let (Some(target), Ok(permit)) = (self.any_target(&mut rng), Arc::clone(&permits).try_acquire_owned())
+            else {
                 continue;
             };
             let (this, seed) = (Arc::clone(&self), rng.random());
             sent.spawn(async move {
                 this.read(target, seed).await;
-                drop(place);
+                drop(permit);
             });
             while sent.try_join_next().is_some() {}
         }
@@ -259,43 +260,44 @@ impl Clients {
     /// Reads from a node. Load-balanced clients retry on other nodes.
     async fn read(&self, mut target: String, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let tries = if self.unready.is_some() { TRIES } else { 1 };
+        let tries = if self.unready.is_some() { MAX_ATTEMPTS } else { 1 };
         for left in (0..tries).rev() {
             let Err(e) = self.read_some(&target, seed).await else { return };
             match self.any_target(&mut rng).filter(|_| left > 0) {
                 Some(next) => target = next,
-                None => return self.unanswered(self.now(), &format!("{e:#}")),
+                None => return self.record_failed_read(self.now(), &format!("{e:#}")),
             }
         }
     }
 
     /// Counts samples with a distributed aggregation, which must neither miss nor double-count any.
-    async fn count_some(&self, target: &str, part: (usize, usize, usize), before: &[Outcome]) -> Result<()> {
+    async fn count_some(&self, target: &str, part: (usize, usize, usize), before: &[WriteOutcome]) -> Result<()> {
         let (shape, began) = (self.history().shape, self.now());
-        let counted = self.api.count(target, &shape, part, PATIENCE).await?;
+        let counted = self.api.count(target, &shape, part, REQUEST_TIMEOUT).await?;
         let now = self.now();
         let after = self.history().slice(part.0, part.1, part.2);
-        let steps = |of: &[Outcome], may: &[Outcome]| of.iter().filter(|outcome| may.contains(outcome)).count();
-        let least = steps(before, &[Outcome::Ok]) * shape.series;
-        let most = steps(&after, &[Outcome::Ok, Outcome::Info]) * shape.series;
-        let mut seen = self.seen();
-        seen.reads.push(now);
-        if !(least..=most).contains(&counted) {
-            let text = format!("counted {counted} samples of batch {}, expected {least} to {most}", part.0);
-            seen.violation(format!("read from {target} at {began}-{now} ms: {text}"));
+        let steps =
+            |of: &[WriteOutcome], may: &[WriteOutcome]| of.iter().filter(|outcome| may.contains(outcome)).count();
+        let min = steps(before, &[WriteOutcome::Ok]) * shape.series;
+        let max = steps(&after, &[WriteOutcome::Ok, WriteOutcome::Unknown]) * shape.series;
+        let mut stats = self.stats();
+        stats.reads.push(now);
+        if !(min..=max).contains(&counted) {
+            let text = format!("counted {counted} samples of batch {}, expected {min} to {max}", part.0);
+            stats.violation(format!("read from {target} at {began}-{now} ms: {text}"));
         }
         Ok(())
     }
 
-    fn unanswered(&self, now: u64, text: &str) {
-        let mut seen = self.seen();
+    fn record_failed_read(&self, now: u64, text: &str) {
+        let mut stats = self.stats();
         // Match only the prefix: a node's error may quote its own failure to connect to a peer.
         if text.starts_with("client error (Connect)") {
-            seen.unsent += 1
+            stats.unsent += 1
         } else {
-            seen.unanswered += 1
+            stats.failed_reads += 1
         }
-        seen.error(now, format!("read: {text}"));
+        stats.error(now, format!("read: {text}"));
     }
 
     /// Reads and checks a range of a random batch, ending at its last acknowledged step.
@@ -304,27 +306,27 @@ impl Clients {
         let shape = self.history().shape;
         let batch = rng.random_range(0..shape.batches);
         let Some(to) = self.history().last_ok(batch, usize::MAX - 1) else { return Ok(()) };
-        let most = if rng.random_bool(0.9) { READ_STEPS.0 } else { READ_STEPS.1 };
-        let from = to.saturating_sub(rng.random_range(0..most));
+        let max = if rng.random_bool(0.9) { READ_STEPS.0 } else { READ_STEPS.1 };
+        let from = to.saturating_sub(rng.random_range(0..max));
         let before = self.history().slice(batch, from, to);
         if rng.random_bool(0.2) {
             return self.count_some(target, (batch, from, to), &before).await;
         }
         let began = self.now();
-        let bytes = self.api.read(target, &shape, (batch, from, to), PATIENCE).await?;
+        let bytes = self.api.read(target, &shape, (batch, from, to), REQUEST_TIMEOUT).await?;
         let now = self.now();
         let after = self.history().slice(batch, from, to);
         let rows = check::rows(&bytes);
-        let mut seen = self.seen();
+        let mut stats = self.stats();
         match rows {
             Ok(rows) => {
-                seen.reads.push(now);
-                let asked = Asked { shape, batch, from, before: &before, after: &after };
-                for wrong in check::read(&asked, &rows) {
-                    seen.violation(format!("read from {target} at {began}-{now} ms: {wrong}"));
+                stats.reads.push(now);
+                let context = ReadContext { shape, batch, from, before: &before, after: &after };
+                for violation in check::read(&context, &rows) {
+                    stats.violation(format!("read from {target} at {began}-{now} ms: {violation}"));
                 }
             }
-            Err(e) => seen.violation(format!("read from {target} at {began}-{now} ms: {e:#}")),
+            Err(e) => stats.violation(format!("read from {target} at {began}-{now} ms: {e:#}")),
         }
         Ok(())
     }

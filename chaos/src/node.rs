@@ -76,14 +76,14 @@ impl Node {
         std::fs::create_dir_all(&dir)?;
         let log = setup.dir.join(format!("{}.log", self.name));
         let log = File::options().create(true).append(true).open(&log).with_context(|| format!("{}", log.display()))?;
-        let mut words = setup.hosts.enter(self.slot);
+        let mut argv = setup.hosts.enter(self.slot);
         if setup.setpriv {
-            words.extend(["setpriv", "--pdeathsig", "KILL"].map(str::to_owned));
+            argv.extend(["setpriv", "--pdeathsig", "KILL"].map(str::to_owned));
         }
-        words.push(self.binary.display().to_string());
-        let mut command = Command::new(&words[0]);
+        argv.push(self.binary.display().to_string());
+        let mut command = Command::new(&argv[0]);
         command
-            .args(&words[1..])
+            .args(&argv[1..])
             .arg("serve")
             .args(["--data-dir".as_ref(), dir.join("data").as_os_str()])
             .args(["--http", self.url.trim_start_matches("http://"), "--grpc", &self.grpc, "--node-name", &self.name])
@@ -109,7 +109,7 @@ impl Node {
             command.env("FAKETIME_CACHE_DURATION", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         self.paused = false;
-        self.child = Some(command.spawn().with_context(|| format!("starting {words:?}"))?);
+        self.child = Some(command.spawn().with_context(|| format!("starting {argv:?}"))?);
         Ok(())
     }
 
@@ -124,29 +124,29 @@ impl Node {
     }
 
     /// The exit status, if the process exited unexpectedly.
-    pub fn ended(&mut self) -> Option<String> {
+    pub fn exit_status(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         Some(status.to_string())
     }
 
     /// Fails if the process exited unexpectedly.
-    pub fn still_runs(&mut self) -> Result<()> {
-        match self.ended() {
+    pub fn check_running(&mut self) -> Result<()> {
+        match self.exit_status() {
             None => Ok(()),
             Some(status) => Err(broken!("{} exited unexpectedly: {status}", self.name)),
         }
     }
 
     /// Whether a process was started and has not been waited for.
-    pub fn runs(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
     /// Waits for the process to exit and returns its status.
-    pub async fn wait(&mut self, patience: Duration) -> Result<String> {
+    pub async fn wait(&mut self, timeout: Duration) -> Result<String> {
         let Some(child) = &mut self.child else { bail!("{} is not running", self.name) };
-        let status = tokio::time::timeout(patience, child.wait()).await;
-        let Ok(status) = status else { return Err(broken!("{} did not exit within {patience:?}", self.name)) };
+        let status = tokio::time::timeout(timeout, child.wait()).await;
+        let Ok(status) = status else { return Err(broken!("{} did not exit within {timeout:?}", self.name)) };
         self.child = None;
         self.paused = false;
         Ok(status?.to_string())
@@ -171,7 +171,7 @@ pub async fn signal(nodes: &mut [&mut Node], signal: &str) -> Result<()> {
 }
 
 /// Finds panics and `BUG:` lines in the nodes' logs; no fault may cause these.
-pub fn complaints(dir: &Path) -> Result<Vec<String>> {
+pub fn find_panics(dir: &Path) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

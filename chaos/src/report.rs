@@ -13,10 +13,10 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use crate::faults::Done;
+use crate::faults::FaultOutcome;
 use crate::gaps;
-use crate::load::Seen;
-use crate::schedule::{Kind, Profile};
+use crate::load::ClientStats;
+use crate::schedule::{FaultKind, Profile};
 
 /// Writes events, one JSON object per line, and shows them.
 pub struct Events {
@@ -30,9 +30,9 @@ impl Events {
     }
 
     /// Records and prints an event.
-    pub fn note(&mut self, ms: u64, event: &str, what: Value) -> Result<()> {
-        writeln!(self.file, "{}", json!({"ms": ms, "event": event, "what": what}))?;
-        let shown = what.as_str().map_or_else(|| what.to_string(), str::to_owned);
+    pub fn note(&mut self, ms: u64, event: &str, details: Value) -> Result<()> {
+        writeln!(self.file, "{}", json!({"ms": ms, "event": event, "what": details}))?;
+        let shown = details.as_str().map_or_else(|| details.to_string(), str::to_owned);
         println!("{:>8.1} s  {event}: {shown}", ms as f64 / 1000.0);
         Ok(())
     }
@@ -41,7 +41,7 @@ impl Events {
 /// A fault and its time.
 #[derive(Debug, Clone)]
 pub struct Fault {
-    pub done: Done,
+    pub outcome: FaultOutcome,
     /// Time of injection, in milliseconds since the start of the run.
     pub begin: u64,
     /// When the fault was healed and every node was ready.
@@ -55,20 +55,20 @@ pub struct Findings<'a> {
     /// The injected faults, in order.
     pub faults: &'a [Fault],
     /// Skipped fault kinds, with the reasons.
-    pub left_out: &'a [(Kind, &'static str)],
-    pub seen: &'a Seen,
+    pub left_out: &'a [(FaultKind, &'static str)],
+    pub stats: &'a ClientStats,
     /// Numbers of acknowledged, unknown and unsent samples.
     pub samples: (usize, usize, usize),
     /// Start and end of the fault phase, in milliseconds.
     pub span: (u64, u64),
     /// The error that aborted the run, if any.
-    pub trouble: Option<String>,
+    pub abort_reason: Option<String>,
     /// Whether every node was read in full at the end.
     pub checked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Word {
+pub enum Verdict {
     /// The faults took effect and all guarantees held.
     Valid,
     /// A guarantee was violated.
@@ -78,70 +78,70 @@ pub enum Word {
 }
 
 /// Returns the verdict, its reasons, and the missed availability targets.
-pub fn verdict(found: &Findings<'_>) -> (Word, Vec<String>, Vec<String>) {
-    let missed = missed(found);
-    if found.seen.broken > 0 {
-        return (Word::Invalid, found.seen.violations.clone(), missed);
+pub fn verdict(findings: &Findings<'_>) -> (Verdict, Vec<String>, Vec<String>) {
+    let missed = missed(findings);
+    if findings.stats.violation_count > 0 {
+        return (Verdict::Invalid, findings.stats.violations.clone(), missed);
     }
-    let mut reasons: Vec<String> = found.trouble.iter().cloned().collect();
-    for kind in &found.profile.kinds {
-        let left_out = found.left_out.iter().any(|(left, _)| left == kind);
-        let happened = |fault: &&Fault| fault.done.kind == *kind && fault.done.evidence.is_some();
+    let mut reasons: Vec<String> = findings.abort_reason.iter().cloned().collect();
+    for kind in &findings.profile.kinds {
+        let left_out = findings.left_out.iter().any(|(left, _)| left == kind);
+        let happened = |fault: &&Fault| fault.outcome.kind == *kind && fault.outcome.evidence.is_some();
         let reason = format!("no {} was seen to happen", kind.name());
-        if !left_out && !found.faults.iter().any(|fault| happened(&fault)) && !reasons.contains(&reason) {
+        if !left_out && !findings.faults.iter().any(|fault| happened(&fault)) && !reasons.contains(&reason) {
             reasons.push(reason);
         }
     }
-    if !found.faults.iter().any(|fault| fault.done.led > 0) {
+    if !findings.faults.iter().any(|fault| fault.outcome.groups_led > 0) {
         reasons.push("no leader was hit".to_owned());
     }
-    if found.samples.0 == 0 || found.seen.reads.is_empty() {
+    if findings.samples.0 == 0 || findings.stats.reads.is_empty() {
         reasons.push("nothing was acknowledged, or nothing was read".to_owned());
     }
-    if !found.checked {
+    if !findings.checked {
         reasons.push("the nodes were not read in full at the end".to_owned());
     }
-    (if reasons.is_empty() { Word::Valid } else { Word::Unknown }, reasons, missed)
+    (if reasons.is_empty() { Verdict::Valid } else { Verdict::Unknown }, reasons, missed)
 }
 
 /// The longest gap in acknowledgements for each fault, up to the start of the next. It is measured from the fault's
 /// start if a majority survived, otherwise from its end.
-fn write_gaps(found: &Findings<'_>) -> Vec<(Kind, u64)> {
-    let next = |at: usize| found.faults.get(at + 1).map_or(found.span.1, |next| next.begin);
+fn write_gaps(findings: &Findings<'_>) -> Vec<(FaultKind, u64)> {
+    let next = |at: usize| findings.faults.get(at + 1).map_or(findings.span.1, |next| next.begin);
     let gap = |(at, fault): (usize, &Fault)| {
-        let from = if fault.done.kind.majority_stays() { fault.begin } else { fault.end };
-        (fault.done.kind, gaps::longest(&found.seen.acks, from, next(at)))
+        let from = if fault.outcome.kind.majority_survives() { fault.begin } else { fault.end };
+        (fault.outcome.kind, gaps::longest(&findings.stats.acks, from, next(at)))
     };
-    found.faults.iter().enumerate().map(gap).collect()
+    findings.faults.iter().enumerate().map(gap).collect()
 }
 
-fn missed(found: &Findings<'_>) -> Vec<String> {
+fn missed(findings: &Findings<'_>) -> Vec<String> {
     let mut missed = Vec::new();
-    let bar = found.profile.gap_bar_ms;
-    let mut all: Vec<u64> = write_gaps(found).iter().map(|(_, gap)| *gap).collect();
+    let limit = findings.profile.max_gap_ms;
+    let mut all: Vec<u64> = write_gaps(findings).iter().map(|(_, gap)| *gap).collect();
     let p99 = gaps::quantile(&mut all, 99);
-    if bar > 0 && p99 > bar {
-        missed.push(format!("writes were unavailable for {p99} ms after a fault (p99), the limit is {bar} ms"));
+    if limit > 0 && p99 > limit {
+        missed.push(format!("writes were unavailable for {p99} ms after a fault (p99), the limit is {limit} ms"));
     }
-    if found.profile.no_failed_query && found.seen.unanswered > 0 {
-        missed.push(format!("{} queries failed, expected none", found.seen.unanswered));
+    if findings.profile.no_failed_query && findings.stats.failed_reads > 0 {
+        missed.push(format!("{} queries failed, expected none", findings.stats.failed_reads));
     }
     // A request that fails at one node is sent to another.
-    let failed = found.seen.skipped + found.seen.given_up;
-    if found.profile.balanced && failed > 0 {
+    let failed = findings.stats.skipped + findings.stats.given_up;
+    if findings.profile.balanced && failed > 0 {
         missed.push(format!("{failed} writes failed, expected none"));
     }
     missed
 }
 
 /// Writes `verdict.json` and `report.txt`. Returns the verdict and whether all targets were met.
-pub fn write(dir: &Path, found: &Findings<'_>) -> Result<(Word, bool)> {
-    let (word, reasons, missed) = verdict(found);
-    let gaps_of = write_gaps(found);
-    let mut kinds: Vec<Kind> = gaps_of.iter().map(|(kind, _)| *kind).collect();
+pub fn write(dir: &Path, findings: &Findings<'_>) -> Result<(Verdict, bool)> {
+    let (word, reasons, missed) = verdict(findings);
+    let gaps_of = write_gaps(findings);
+    let mut kinds: Vec<FaultKind> = gaps_of.iter().map(|(kind, _)| *kind).collect();
     kinds.sort_unstable();
     kinds.dedup();
-    let (seen, span) = (found.seen, found.span);
+    let (stats, span) = (findings.stats, findings.span);
     let by_kind: Vec<Value> = kinds
         .iter()
         .map(|kind| {
@@ -152,21 +152,21 @@ pub fn write(dir: &Path, found: &Findings<'_>) -> Result<(Word, bool)> {
         .collect();
     let verdict = json!({
         "verdict": format!("{word:?}").to_lowercase(),
-        "profile": found.profile.name,
-        "seed": found.seed,
+        "profile": findings.profile.name,
+        "seed": findings.seed,
         "reasons": reasons,
         "missed": missed,
-        "broken_promises": seen.broken,
-        "samples": {"acknowledged": found.samples.0, "unknown": found.samples.1, "refused_before_sending": found.samples.2},
-        "writes": {"acknowledged": seen.acks.len(), "unknown": seen.unknown, "unsent": seen.unsent, "skipped": seen.skipped, "given_up": seen.given_up,
-            "availability_per_cent": gaps::availability(&seen.acks, span.0, span.1),
-            "longest_gap_ms": gaps::longest(&seen.acks, span.0, span.1)},
-        "reads": {"answered": seen.reads.len(), "unanswered": seen.unanswered,
-            "availability_per_cent": gaps::availability(&seen.reads, span.0, span.1),
-            "longest_gap_ms": gaps::longest(&seen.reads, span.0, span.1)},
+        "broken_promises": stats.violation_count,
+        "samples": {"acknowledged": findings.samples.0, "unknown": findings.samples.1, "refused_before_sending": findings.samples.2},
+        "writes": {"acknowledged": stats.acks.len(), "unknown": stats.unknown, "unsent": stats.unsent, "skipped": stats.skipped, "given_up": stats.given_up,
+            "availability_per_cent": gaps::availability(&stats.acks, span.0, span.1),
+            "longest_gap_ms": gaps::longest(&stats.acks, span.0, span.1)},
+        "reads": {"answered": stats.reads.len(), "unanswered": stats.failed_reads,
+            "availability_per_cent": gaps::availability(&stats.reads, span.0, span.1),
+            "longest_gap_ms": gaps::longest(&stats.reads, span.0, span.1)},
         "write_gaps_ms": by_kind,
-        "left_out": found.left_out.iter().map(|(kind, why)| format!("{}: {why}", kind.name())).collect::<Vec<_>>(),
-        "errors": seen.errors.iter().map(|(text, times, first)| json!({"text": text, "times": times, "first_ms": first})).collect::<Vec<_>>(),
+        "left_out": findings.left_out.iter().map(|(kind, reason)| format!("{}: {reason}", kind.name())).collect::<Vec<_>>(),
+        "errors": stats.errors.iter().map(|(text, times, first)| json!({"text": text, "times": times, "first_ms": first})).collect::<Vec<_>>(),
     });
     std::fs::write(dir.join("verdict.json"), serde_json::to_string_pretty(&verdict)? + "\n")?;
     let text = page(&verdict);
@@ -207,45 +207,52 @@ fn page(verdict: &Value) -> String {
 mod tests {
     use super::*;
 
-    fn fault(kind: Kind, begin: u64, led: usize, evidence: Option<&str>) -> Fault {
-        let done = Done { kind, whom: String::new(), led, evidence: evidence.map(str::to_owned) };
-        Fault { done, begin, end: begin + 1_000 }
+    fn fault(kind: FaultKind, begin: u64, led: usize, evidence: Option<&str>) -> Fault {
+        let outcome =
+            FaultOutcome { kind, victims: String::new(), groups_led: led, evidence: evidence.map(str::to_owned) };
+        Fault { outcome, begin, end: begin + 1_000 }
     }
 
-    fn judge(faults: &[Fault], left_out: &[(Kind, &'static str)], seen: &Seen, checked: bool) -> (Word, Vec<String>) {
-        let profile = Profile { kinds: vec![Kind::KillLeader, Kind::Cut], ..Profile::named("short").unwrap() };
-        let found = Findings {
+    fn judge(
+        faults: &[Fault],
+        left_out: &[(FaultKind, &'static str)],
+        stats: &ClientStats,
+        checked: bool,
+    ) -> (Verdict, Vec<String>) {
+        let profile =
+            Profile { kinds: vec![FaultKind::KillLeader, FaultKind::Cut], ..Profile::named("short").unwrap() };
+        let findings = Findings {
             profile: &profile,
             seed: 1,
             faults,
             left_out,
-            seen,
+            stats,
             samples: (1, 0, 0),
             span: (0, 10_000),
-            trouble: None,
+            abort_reason: None,
             checked,
         };
-        let (word, reasons, _) = verdict(&found);
+        let (word, reasons, _) = verdict(&findings);
         (word, reasons)
     }
 
     #[test]
     fn a_run_is_valid_only_with_evidence_of_every_fault_a_leader_hit_and_a_full_check() {
-        let seen = Seen { reads: vec![1], acks: vec![1], ..Seen::default() };
-        let all = [fault(Kind::KillLeader, 0, 2, Some("x")), fault(Kind::Cut, 2_000, 0, Some("y"))];
-        assert_eq!(judge(&all, &[], &seen, true), (Word::Valid, vec![]));
-        assert_eq!(judge(&all[..1], &[], &seen, true).0, Word::Unknown);
-        assert_eq!(judge(&all[..1], &[(Kind::Cut, "needs root")], &seen, true).0, Word::Valid);
-        assert_eq!(judge(&all[1..], &[(Kind::KillLeader, "")], &seen, true).1, ["no leader was hit"]);
-        assert_eq!(judge(&all, &[], &seen, false).0, Word::Unknown);
-        let without = [all[0].clone(), fault(Kind::Cut, 2_000, 0, None)];
-        assert_eq!(judge(&without, &[], &seen, true).1, ["no cut was seen to happen"]);
+        let stats = ClientStats { reads: vec![1], acks: vec![1], ..ClientStats::default() };
+        let all = [fault(FaultKind::KillLeader, 0, 2, Some("x")), fault(FaultKind::Cut, 2_000, 0, Some("y"))];
+        assert_eq!(judge(&all, &[], &stats, true), (Verdict::Valid, vec![]));
+        assert_eq!(judge(&all[..1], &[], &stats, true).0, Verdict::Unknown);
+        assert_eq!(judge(&all[..1], &[(FaultKind::Cut, "needs root")], &stats, true).0, Verdict::Valid);
+        assert_eq!(judge(&all[1..], &[(FaultKind::KillLeader, "")], &stats, true).1, ["no leader was hit"]);
+        assert_eq!(judge(&all, &[], &stats, false).0, Verdict::Unknown);
+        let without = [all[0].clone(), fault(FaultKind::Cut, 2_000, 0, None)];
+        assert_eq!(judge(&without, &[], &stats, true).1, ["no cut was seen to happen"]);
     }
 
     #[test]
-    fn a_broken_promise_makes_any_run_invalid() {
-        let mut seen = Seen::default();
-        seen.violation("lost".to_owned());
-        assert_eq!(judge(&[], &[], &seen, false), (Word::Invalid, vec!["lost".to_owned()]));
+    fn a_violation_makes_any_run_invalid() {
+        let mut stats = ClientStats::default();
+        stats.violation("lost".to_owned());
+        assert_eq!(judge(&[], &[], &stats, false), (Verdict::Invalid, vec!["lost".to_owned()]));
     }
 }

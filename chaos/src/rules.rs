@@ -22,13 +22,13 @@ use crate::api::METRIC;
 /// The evaluation interval of all groups.
 pub const INTERVAL_MS: i64 = 5_000;
 /// The last rule of a group is an alert; the one before it reads earlier rules' results.
-const RULES: usize = 20;
+const RULES_PER_GROUP: usize = 20;
 /// Number of mock Alertmanagers.
 const RECEIVERS: usize = 2;
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// The notifications an Alertmanager received: by alert name, each start time and whether the alert was resolved.
-type Told = BTreeMap<String, BTreeSet<(String, bool)>>;
+type Notifications = BTreeMap<String, BTreeSet<(String, bool)>>;
 
 /// The rules of a run.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ pub struct Rules {
     pub groups: usize,
     /// The nodes' configuration file.
     pub config: PathBuf,
-    told: Vec<Arc<Mutex<Told>>>,
+    received: Vec<Arc<Mutex<Notifications>>>,
 }
 
 /// A regular expression for the metric names that a group records.
@@ -46,7 +46,7 @@ pub fn recorded(group: usize) -> String {
 }
 
 fn group(group: usize) -> Value {
-    let record = |rule: usize| match rule == RULES - 2 {
+    let record = |rule: usize| match rule == RULES_PER_GROUP - 2 {
         // This rule reads other rules' results, so it needs its own step.
         true => {
             json!({"record": format!("slot:{group}:{rule}"), "expr": format!("max({{__name__=~\"slot:{group}:[0-9]\"}})")})
@@ -54,19 +54,19 @@ fn group(group: usize) -> Value {
         false => json!({"record": format!("slot:{group}:{rule}"), "expr": format!("time() + 0 * max({METRIC})")}),
     };
     let alert = json!({"alert": format!("On{group}"), "expr": format!("count({METRIC}) > 0"), "for": "10s"});
-    let rules: Vec<Value> = (0..RULES - 1).map(record).chain([alert]).collect();
+    let rules: Vec<Value> = (0..RULES_PER_GROUP - 1).map(record).chain([alert]).collect();
     json!({"name": format!("g{group}"), "interval": format!("{INTERVAL_MS}ms"), "rules": rules})
 }
 
 impl Rules {
     /// Writes the rule and configuration files, and starts the mock Alertmanagers on `host`.
     pub async fn start(host: &str, dir: &Path, groups: usize) -> Result<Self> {
-        let (mut told, mut targets) = (Vec::new(), Vec::new());
+        let (mut received, mut targets) = (Vec::new(), Vec::new());
         for _ in 0..RECEIVERS {
             let listener = TcpListener::bind((host, 0)).await.context("listening for alerts")?;
             targets.push(listener.local_addr()?.to_string());
-            let known: Arc<Mutex<Told>> = Arc::default();
-            told.push(Arc::clone(&known));
+            let known: Arc<Mutex<Notifications>> = Arc::default();
+            received.push(Arc::clone(&known));
             tokio::spawn(listen(listener, known));
         }
         // JSON is valid YAML.
@@ -75,52 +75,55 @@ impl Rules {
         std::fs::write(&rules, json!({ "groups": all }).to_string())?;
         let alerting = json!({"alertmanagers": [{"static_configs": [{"targets": targets}]}]});
         std::fs::write(&config, json!({"rule_files": [rules], "alerting": alerting}).to_string())?;
-        Ok(Self { groups, config, told })
+        Ok(Self { groups, config, received })
     }
 
     /// Returns the violations in the notifications received so far.
-    pub fn told_wrong(&self) -> Vec<String> {
-        let told = self.told.iter().enumerate().flat_map(|(receiver, told)| {
-            let told = told.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    pub fn alert_violations(&self) -> Vec<String> {
+        let received = self.received.iter().enumerate().flat_map(|(receiver, received)| {
+            let received = received.lock().unwrap_or_else(PoisonError::into_inner).clone();
             (0..self.groups).filter_map(move |group| {
                 let alert = format!("On{group}");
-                let times = told.get(&alert).cloned().unwrap_or_default();
+                let times = received.get(&alert).cloned().unwrap_or_default();
                 let is_right = times.len() == 1 && times.iter().all(|(_, ended)| !ended);
                 (!is_right).then(|| {
                     format!("Alertmanager {receiver} has missing or wrong notifications for {alert}: {times:?}")
                 })
             })
         });
-        told.collect()
+        received.collect()
     }
 }
 
-async fn listen(listener: TcpListener, told: Arc<Mutex<Told>>) {
+async fn listen(listener: TcpListener, received: Arc<Mutex<Notifications>>) {
     loop {
         // A failed accept affects one connection, which its client retries.
         let Ok((stream, _)) = listener.accept().await else { continue };
-        let told = Arc::clone(&told);
+        let received = Arc::clone(&received);
         tokio::spawn(async move {
-            let answer = hyper::service::service_fn(|request| take(request, Arc::clone(&told)));
-            let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
+            let service = hyper::service::service_fn(|request| receive_alerts(request, Arc::clone(&received)));
+            let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
             // An error only means that the connection closed.
             let _ = connection.await;
         });
     }
 }
 
-async fn take(request: Request<Incoming>, told: Arc<Mutex<Told>>) -> Result<Response<Body>, s3s::StdError> {
-    let body = Body::from(request.into_body()).store_all_limited(MOST_BYTES).await?;
+async fn receive_alerts(
+    request: Request<Incoming>,
+    received: Arc<Mutex<Notifications>>,
+) -> Result<Response<Body>, s3s::StdError> {
+    let body = Body::from(request.into_body()).store_all_limited(MAX_BODY_BYTES).await?;
     let alerts: Vec<Value> = serde_json::from_slice(&body)?;
-    note(&mut told.lock().unwrap_or_else(PoisonError::into_inner), &alerts, crate::run::now_ms());
+    note(&mut received.lock().unwrap_or_else(PoisonError::into_inner), &alerts, crate::run::now_ms());
     Ok(Response::new(Body::empty()))
 }
 
-fn note(told: &mut Told, alerts: &[Value], now_ms: i64) {
+fn note(received: &mut Notifications, alerts: &[Value], now_ms: i64) {
     for alert in alerts {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let ended = unix_ms(&text(&alert["endsAt"])).is_none_or(|ends| ends <= now_ms);
-        told.entry(text(&alert["labels"]["alertname"])).or_default().insert((text(&alert["startsAt"]), ended));
+        received.entry(text(&alert["labels"]["alertname"])).or_default().insert((text(&alert["startsAt"]), ended));
     }
 }
 
@@ -136,12 +139,12 @@ fn unix_ms(text: &str) -> Option<i64> {
 }
 
 /// Returns the violations in a group's recorded series, given the response to a range selector evaluated at `end`.
-pub fn judge(group: usize, answer: &[u8], end: i64) -> Result<Vec<String>> {
-    let answer: Value = serde_json::from_slice(answer).context("parsing a query response")?;
-    let rows = answer["data"]["result"].as_array().context("no result")?;
-    let mut wrong = Vec::new();
-    if rows.len() != RULES - 1 {
-        wrong.push(format!("group {group} has {} series, expected {}", rows.len(), RULES - 1));
+pub fn check_group(group: usize, response: &[u8], end: i64) -> Result<Vec<String>> {
+    let response: Value = serde_json::from_slice(response).context("parsing a query response")?;
+    let rows = response["data"]["result"].as_array().context("no result")?;
+    let mut violations = Vec::new();
+    if rows.len() != RULES_PER_GROUP - 1 {
+        violations.push(format!("group {group} has {} series, expected {}", rows.len(), RULES_PER_GROUP - 1));
     }
     for row in rows {
         let name = row["metric"]["__name__"].as_str().unwrap_or_default();
@@ -149,24 +152,24 @@ pub fn judge(group: usize, answer: &[u8], end: i64) -> Result<Vec<String>> {
             |point: &Value| Some(((point[0].as_f64()? * 1000.0).round() as i64, point[1].as_str()?.parse().ok()?));
         let points: Option<Vec<(i64, f64)>> =
             row["values"].as_array().context("no samples")?.iter().map(point).collect();
-        wrong.extend(judge_one(name, &points.context("non-numeric sample")?, end));
+        violations.extend(check_series(name, &points.context("non-numeric sample")?, end));
     }
-    Ok(wrong)
+    Ok(violations)
 }
 
-fn judge_one(name: &str, points: &[(i64, f64)], end: i64) -> Vec<String> {
-    let mut wrong = Vec::new();
+fn check_series(name: &str, points: &[(i64, f64)], end: i64) -> Vec<String> {
+    let mut violations = Vec::new();
     for pair in points.windows(2).filter(|pair| pair[1].0 - pair[0].0 != INTERVAL_MS) {
-        wrong.push(format!("{name}: {} is followed by {}", pair[0].0, pair[1].0));
+        violations.push(format!("{name}: {} is followed by {}", pair[0].0, pair[1].0));
     }
     for (t, value) in points.iter().filter(|(t, value)| (value - *t as f64 / 1000.0).abs() > 0.01) {
-        wrong.push(format!("{name}: {value} at {t}"));
+        violations.push(format!("{name}: {value} at {t}"));
     }
     match points.last() {
         Some((t, _)) if *t > end - 3 * INTERVAL_MS => {}
-        last => wrong.push(format!("{name}: at {end} the last sample is {last:?}")),
+        last => violations.push(format!("{name}: at {end} the last sample is {last:?}")),
     }
-    wrong
+    violations
 }
 
 #[cfg(test)]
@@ -176,7 +179,7 @@ mod tests {
     #[test]
     fn slots_that_are_missing_doubled_or_of_another_evaluation_are_found() {
         let point = |slot: i64| (slot * INTERVAL_MS, (slot * INTERVAL_MS) as f64 / 1000.0);
-        let judged = |points: &[(i64, f64)]| judge_one("a", points, 4 * INTERVAL_MS).len();
+        let judged = |points: &[(i64, f64)]| check_series("a", points, 4 * INTERVAL_MS).len();
         assert_eq!(judged(&[point(1), point(2), point(3)]), 0);
         assert_eq!(judged(&[point(1), point(3)]), 1, "a slot is missing");
         assert_eq!(judged(&[point(1), (INTERVAL_MS + 5, 5.005), point(2)]), 2, "one too many");
@@ -191,15 +194,17 @@ mod tests {
         assert_eq!(unix_ms("2024-02-29T00:00:00.000Z"), Some(1_709_164_800_000));
         let alert =
             |starts: &str, ends: &str| json!({"labels": {"alertname": "On0"}, "startsAt": starts, "endsAt": ends});
-        let told = |alerts: &[Value]| {
-            let mut told = Told::new();
-            note(&mut told, alerts, 1_798_048_801_000);
-            Rules { groups: 1, config: PathBuf::new(), told: vec![Arc::new(Mutex::new(told))] }.told_wrong().len()
+        let received = |alerts: &[Value]| {
+            let mut received = Notifications::new();
+            note(&mut received, alerts, 1_798_048_801_000);
+            Rules { groups: 1, config: PathBuf::new(), received: vec![Arc::new(Mutex::new(received))] }
+                .alert_violations()
+                .len()
         };
         let (early, late) = ("2026-12-23T17:00:00.000Z", "2026-12-23T19:00:00.000Z");
-        assert_eq!(told(&[alert(early, late), alert(early, late)]), 0);
-        assert_eq!(told(&[]), 1, "no notification");
-        assert_eq!(told(&[alert(early, late), alert(early, early)]), 1, "the alert resolved");
-        assert_eq!(told(&[alert(early, late), alert("2026-12-23T17:30:00.000Z", late)]), 1, "it restarted");
+        assert_eq!(received(&[alert(early, late), alert(early, late)]), 0);
+        assert_eq!(received(&[]), 1, "no notification");
+        assert_eq!(received(&[alert(early, late), alert(early, early)]), 1, "the alert resolved");
+        assert_eq!(received(&[alert(early, late), alert("2026-12-23T17:30:00.000Z", late)]), 1, "it restarted");
     }
 }

@@ -28,30 +28,30 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use crate::api::Api;
-use crate::check::{self, Asked};
-use crate::cluster::{Cluster, SETTLE};
-use crate::history::{History, Outcome, Shape};
-use crate::load::{Clients, Seen};
-use crate::node::{Node, Setup, complaints};
-use crate::report::{self, Events, Fault, Findings, Word};
+use crate::check::{self, ReadContext};
+use crate::cluster::{Cluster, SETTLE_TIMEOUT};
+use crate::history::{History, WorkloadShape, WriteOutcome};
+use crate::load::{ClientStats, Clients};
+use crate::node::{Node, Setup, find_panics};
+use crate::report::{self, Events, Fault, Findings, Verdict};
 use crate::rules::{self, INTERVAL_MS};
-use crate::schedule::{Kind, Profile};
+use crate::schedule::{FaultKind, Profile};
 use crate::{Broken, broken, faults};
 
 /// Steps per query in the final check.
 const CHECK_STEPS: usize = 600;
 /// How long a node may take until it acknowledges writes again.
-const SERVES: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Rounds from one flush to the next.
 const FLUSH_ROUNDS: u64 = 6;
 /// Milliseconds from one sample of a series to the next.
 const STEP_MS: i64 = 100;
 
 /// How long the final check waits for the newest rule evaluations.
-const RULES_LATE: Duration = Duration::from_secs(30);
+const RULES_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The ack log of the background load.
-const ACKS: &str = "load.acks";
+const ACK_LOG: &str = "load.acks";
 
 /// The parameters of a run.
 pub struct Plan {
@@ -60,7 +60,7 @@ pub struct Plan {
     pub seed: u64,
     pub setup: Setup,
     /// Fault kinds that this machine does not support, with the reasons.
-    pub left_out: Vec<(Kind, &'static str)>,
+    pub left_out: Vec<(FaultKind, &'static str)>,
 }
 
 /// A run in progress.
@@ -76,20 +76,20 @@ struct Run {
 }
 
 /// Runs a plan to its verdict.
-pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(Word, bool)> {
+pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(Verdict, bool)> {
     let dir = plan.setup.dir.clone();
     let api = Api::new()?;
     let mut cluster = Cluster::new(plan.setup.clone(), api.clone());
     for slot in 0..plan.profile.nodes {
         cluster.add(slot).await?;
     }
-    cluster.at_rest().await?;
+    cluster.wait_until_stable().await?;
     let base = now_ms() / STEP_MS * STEP_MS;
-    let shape = Shape { seed: plan.seed, base, step_ms: STEP_MS, batches: 6, series: 20 };
+    let shape = WorkloadShape { seed: plan.seed, base, step_ms: STEP_MS, batches: 6, series: 20 };
     let clients = Clients::new(api, Arc::clone(&cluster.targets), History::new(shape), plan.profile.balanced);
     let events = Events::new(&dir)?;
     let mut run = Run { plan, cluster, clients, events, faults: Vec::new(), load: None, span: (0, 0), checked: false };
-    let trouble = tokio::select! {
+    let failure = tokio::select! {
         outcome = run.all() => outcome.err(),
         () = interrupted => Some(anyhow::anyhow!("interrupted")),
     };
@@ -97,14 +97,14 @@ pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(W
         run.span.1 = run.clients.now();
     }
     run.clients.end();
-    let mut seen = std::mem::take(&mut *run.clients.seen());
-    let mut words = None;
-    if let Some(trouble) = &trouble {
-        let text = format!("{trouble:#}");
+    let mut stats = std::mem::take(&mut *run.clients.stats());
+    let mut abort_reason = None;
+    if let Some(failure) = &failure {
+        let text = format!("{failure:#}");
         run.events.note(run.clients.now(), "trouble", json!(text))?;
-        if trouble.downcast_ref::<Broken>().is_some() { seen.violation(text) } else { words = Some(text) }
+        if failure.downcast_ref::<Broken>().is_some() { stats.violation(text) } else { abort_reason = Some(text) }
     }
-    run.finish(&dir, seen, words)
+    run.finish(&dir, stats, abort_reason)
 }
 
 impl Run {
@@ -115,10 +115,10 @@ impl Run {
         // Write some data before the first fault.
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.span.0 = self.clients.now();
-        self.rules_begin().await?;
-        self.trouble_it().await?;
-        self.cluster.at_rest().await?;
-        self.all_take_writes().await?;
+        self.wait_for_rules().await?;
+        self.inject_faults().await?;
+        self.cluster.wait_until_stable().await?;
+        self.wait_until_all_accept_writes().await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
         self.span.1 = self.clients.now();
         if let Some(load) = &mut self.load {
@@ -130,7 +130,7 @@ impl Run {
         }
         self.clients.end();
         working.await.context("clients ended abruptly")?;
-        let acked = self.clients.history().samples(Outcome::Ok);
+        let acked = self.clients.history().samples(WriteOutcome::Ok);
         self.note("clients ended", json!(format!("{acked} samples acknowledged")))?;
         self.flush().await?;
         self.check().await?;
@@ -143,21 +143,21 @@ impl Run {
     }
 
     /// Waits until every node has acknowledged a new write; clients pick nodes at random.
-    async fn all_take_writes(&mut self) -> Result<()> {
-        let (healed, until) = (self.clients.now(), Instant::now() + SERVES);
+    async fn wait_until_all_accept_writes(&mut self) -> Result<()> {
+        let (healed, deadline) = (self.clients.now(), Instant::now() + RECOVERY_TIMEOUT);
         loop {
-            let served = self.clients.seen().served.clone();
+            let served = self.clients.stats().served.clone();
             let is_idle = |node: &&Node| served.get(&node.url).is_none_or(|at| *at <= healed);
             let Some(idle) = self.cluster.nodes.values().find(is_idle) else { return Ok(()) };
-            if Instant::now() > until {
-                return Err(broken!("{} accepts no writes {SERVES:?} after the last fault", idle.name));
+            if Instant::now() > deadline {
+                return Err(broken!("{} accepts no writes {RECOVERY_TIMEOUT:?} after the last fault", idle.name));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn note(&mut self, event: &str, what: serde_json::Value) -> Result<()> {
-        self.events.note(self.clients.now(), event, what)
+    fn note(&mut self, event: &str, details: serde_json::Value) -> Result<()> {
+        self.events.note(self.clients.now(), event, details)
     }
 
     /// Starts the background load, whose series are only verified at the end.
@@ -167,26 +167,26 @@ impl Run {
             return Ok(());
         }
         // List every address slot, because nodes come and go.
-        let all = (0..self.plan.profile.most).map(|slot| format!("http://{}", setup.hosts.addresses(slot).0));
+        let all = (0..self.plan.profile.max_nodes).map(|slot| format!("http://{}", setup.hosts.addresses(slot).0));
         let url = all.collect::<Vec<_>>().join(",");
         let log = std::fs::File::create(setup.dir.join("load.log"))?;
         let mut load = Command::new(&setup.binary);
         load.args(["load", "--url", &url, "--series", &series.to_string(), "--duration", "10h", "--retry-for", "1h"]);
-        load.arg("--ack-log").arg(setup.dir.join(ACKS));
+        load.arg("--ack-log").arg(setup.dir.join(ACK_LOG));
         load.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
         self.load = Some(load.spawn().context("starting metrolith load")?);
         Ok(())
     }
 
     /// Injects rounds of faults until the time is up. The first round always completes.
-    async fn trouble_it(&mut self) -> Result<()> {
+    async fn inject_faults(&mut self) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(self.plan.seed ^ 0x5eed);
-        let until = Instant::now() + Duration::from_secs(self.plan.profile.seconds);
+        let deadline = Instant::now() + Duration::from_secs(self.plan.profile.seconds);
         for round in 0.. {
             let steps = self.plan.profile.round(self.plan.seed, round);
             let half = steps.len() / 2;
             for (at, step) in steps.into_iter().enumerate() {
-                if round > 0 && Instant::now() >= until {
+                if round > 0 && Instant::now() >= deadline {
                     return Ok(());
                 }
                 let next = Instant::now() + Duration::from_millis(self.plan.profile.period_ms);
@@ -195,35 +195,34 @@ impl Run {
                 }
                 let begin = self.clients.now();
                 self.note("begin", json!(step.kind.name()))?;
-                let done = faults::perform(&mut self.cluster, step, &mut rng).await;
-                let done = done.with_context(|| step.kind.name())?;
-                let what =
-                    json!({"fault": step.kind.name(), "nodes": done.whom, "led": done.led, "evidence": done.evidence});
-                self.note("healed", what)?;
-                self.faults.push(Fault { done, begin, end: self.clients.now() });
+                let outcome = faults::inject(&mut self.cluster, step, &mut rng).await;
+                let outcome = outcome.with_context(|| step.kind.name())?;
+                let details = json!({"fault": step.kind.name(), "nodes": outcome.victims, "led": outcome.groups_led, "evidence": outcome.evidence});
+                self.note("healed", details)?;
+                self.faults.push(Fault { outcome, begin, end: self.clients.now() });
                 tokio::time::sleep(Duration::from_millis(step.rest_ms)).await;
                 if at == half && round % FLUSH_ROUNDS == 0 {
                     self.flush().await?;
                 }
                 tokio::time::sleep_until(next).await;
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Ok(());
             }
         }
         Ok(())
     }
 
-    fn possible(&self, kind: Kind) -> bool {
+    fn possible(&self, kind: FaultKind) -> bool {
         !self.plan.left_out.iter().any(|(left, _)| *left == kind)
     }
 
     /// Flushes all nodes, retrying because a group may briefly have no leader.
     async fn flush(&mut self) -> Result<()> {
-        let until = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while let Err(e) = self.cluster.flush().await {
-            if Instant::now() > until {
-                return Err(broken!("flush still fails after {SETTLE:?}: {e:#}"));
+            if Instant::now() > deadline {
+                return Err(broken!("flush still fails after {SETTLE_TIMEOUT:?}: {e:#}"));
             }
             self.note("flush again", json!(format!("{e:#}")))?;
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -239,20 +238,20 @@ impl Run {
             for from in (0..steps).step_by(CHECK_STEPS) {
                 let to = (from + CHECK_STEPS).min(steps) - 1;
                 let known = self.clients.history().slice(batch, from, to);
-                let asked = Asked { shape, batch, from, before: &known, after: &known };
-                self.check_part(&asked, to).await?;
+                let request = ReadContext { shape, batch, from, before: &known, after: &known };
+                self.check_part(&request, to).await?;
             }
         }
         self.note("checked", json!({"batches": shape.batches, "steps": steps, "nodes": self.cluster.nodes.len()}))
     }
 
     /// Waits until all rules have been evaluated and the Alertmanagers have received every alert.
-    async fn rules_begin(&mut self) -> Result<()> {
+    async fn wait_for_rules(&mut self) -> Result<()> {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
-        let until = Instant::now() + SETTLE;
-        while let Some(wrong) = rules.told_wrong().first() {
-            if Instant::now() > until {
-                return Err(broken!("rules are not evaluated {SETTLE:?} after the start: {wrong}"));
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while let Some(wrong) = rules.alert_violations().first() {
+            if Instant::now() > deadline {
+                return Err(broken!("rules are not evaluated {SETTLE_TIMEOUT:?} after the start: {wrong}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -264,66 +263,70 @@ impl Run {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
         let begin = self.clients.history().shape.base;
         let urls: Vec<String> = self.cluster.nodes.values().map(|node| node.url.clone()).collect();
-        let until = Instant::now() + RULES_LATE;
+        let deadline = Instant::now() + RULES_TIMEOUT;
         for group in 0..rules.groups {
             let url = &urls[group % urls.len()];
             let wrong = loop {
                 let now = now_ms();
                 let query = format!("{{__name__=~\"{}\"}}[{}ms]", rules::recorded(group), now - begin);
                 let judged = match self.clients.api.query(url, &query, now, Duration::from_secs(30)).await {
-                    Ok(answer) => rules::judge(group, &answer, now)?,
+                    Ok(response) => rules::check_group(group, &response, now)?,
                     Err(e) => vec![format!("group {group}: {e:#}")],
                 };
                 // The newest evaluations may not be written yet.
-                if judged.is_empty() || Instant::now() > until {
+                if judged.is_empty() || Instant::now() > deadline {
                     break judged;
                 }
                 tokio::time::sleep(Duration::from_millis(INTERVAL_MS as u64 / 5)).await;
             };
-            wrong.into_iter().for_each(|wrong| self.clients.seen().violation(format!("rules: {wrong}")));
+            wrong.into_iter().for_each(|wrong| self.clients.stats().violation(format!("rules: {wrong}")));
         }
-        rules.told_wrong().into_iter().for_each(|wrong| self.clients.seen().violation(format!("alerts: {wrong}")));
+        rules
+            .alert_violations()
+            .into_iter()
+            .for_each(|wrong| self.clients.stats().violation(format!("alerts: {wrong}")));
         self.note("rules checked", json!(rules.groups))
     }
 
     /// Verifies the background load: every node must return all acknowledged samples, with the same digest.
     async fn check_load(&mut self) -> Result<()> {
-        let until = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let mut said = BTreeMap::new();
+            let mut results = BTreeMap::new();
             for node in self.cluster.nodes.values() {
-                let mut asked = Command::new(&self.plan.setup.binary);
-                asked.args(["load", "--url", &node.url, "--verify"]).arg(self.plan.setup.dir.join(ACKS));
-                let answer = asked.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+                let mut request = Command::new(&self.plan.setup.binary);
+                request.args(["load", "--url", &node.url, "--verify"]).arg(self.plan.setup.dir.join(ACK_LOG));
+                let response = request.stdin(Stdio::null()).kill_on_drop(true).output().await?;
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-                let found = if answer.status.success() { Ok(text(&answer.stdout)) } else { Err(text(&answer.stderr)) };
-                said.insert(found, node.name.clone());
+                let found =
+                    if response.status.success() { Ok(text(&response.stdout)) } else { Err(text(&response.stderr)) };
+                results.insert(found, node.name.clone());
             }
-            let is_right = said.len() == 1 && said.keys().all(Result::is_ok);
+            let is_right = results.len() == 1 && results.keys().all(Result::is_ok);
             // Retry on a mismatch: writes in flight when the load stopped may have landed between two checks.
-            if is_right || Instant::now() > until {
+            if is_right || Instant::now() > deadline {
                 if !is_right {
-                    self.clients.seen().violation(format!("final check of the background load: {said:?}"));
+                    self.clients.stats().violation(format!("final check of the background load: {results:?}"));
                 }
-                return self.note("load checked", json!(format!("{said:?}")));
+                return self.note("load checked", json!(format!("{results:?}")));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
     /// Reads some steps of a batch from every node. The responses must be correct and identical.
-    async fn check_part(&mut self, asked: &Asked<'_>, to: usize) -> Result<()> {
-        let mut answers: BTreeMap<String, Vec<u8>> = BTreeMap::new();
+    async fn check_part(&mut self, request: &ReadContext<'_>, to: usize) -> Result<()> {
+        let mut responses: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         let nodes: Vec<(String, String)> =
             self.cluster.nodes.values().map(|node| (node.name.clone(), node.url.clone())).collect();
         for (name, url) in nodes {
-            let bytes = self.read(&url, asked, to).await.map_err(|e| broken!("{name} cannot be queried: {e:#}"))?;
-            for wrong in check::read(asked, &check::rows(&bytes)?) {
-                self.clients.seen().violation(format!("final check: {name}: {wrong}"));
+            let bytes = self.read(&url, request, to).await.map_err(|e| broken!("{name} cannot be queried: {e:#}"))?;
+            for wrong in check::read(request, &check::rows(&bytes)?) {
+                self.clients.stats().violation(format!("final check: {name}: {wrong}"));
             }
-            answers.insert(name, bytes);
+            responses.insert(name, bytes);
         }
-        let mut all = answers.iter();
+        let mut all = responses.iter();
         let Some((first, expected)) = all.next() else { return Ok(()) };
         if let Some((other, bytes)) = all.find(|(_, bytes)| *bytes != expected) {
             let dir = &self.plan.setup.dir;
@@ -331,27 +334,27 @@ impl Run {
             std::fs::write(dir.join(format!("answer-{other}.json")), bytes)?;
             let text = format!(
                 "final check: {other} and {first} return different results (batch {}, step {})",
-                asked.batch, asked.from
+                request.batch, request.from
             );
-            self.clients.seen().violation(text);
+            self.clients.stats().violation(text);
         }
         Ok(())
     }
 
-    async fn read(&self, url: &str, asked: &Asked<'_>, to: usize) -> Result<Vec<u8>> {
-        let until = Instant::now() + SETTLE;
+    async fn read(&self, url: &str, request: &ReadContext<'_>, to: usize) -> Result<Vec<u8>> {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         loop {
-            let part = (asked.batch, asked.from, to);
-            match self.clients.api.read(url, &asked.shape, part, Duration::from_secs(30)).await {
-                Err(_) if Instant::now() < until => tokio::time::sleep(Duration::from_millis(200)).await,
+            let part = (request.batch, request.from, to);
+            match self.clients.api.read(url, &request.shape, part, Duration::from_secs(30)).await {
+                Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(200)).await,
                 outcome => return outcome,
             }
         }
     }
 
-    fn finish(self, dir: &Path, mut seen: Seen, trouble: Option<String>) -> Result<(Word, bool)> {
-        for complaint in complaints(dir)? {
-            seen.violation(complaint);
+    fn finish(self, dir: &Path, mut stats: ClientStats, failure: Option<String>) -> Result<(Verdict, bool)> {
+        for line in find_panics(dir)? {
+            stats.violation(line);
         }
         let history = self.clients.history();
         let found = Findings {
@@ -359,10 +362,14 @@ impl Run {
             seed: self.plan.seed,
             faults: &self.faults,
             left_out: &self.plan.left_out,
-            seen: &seen,
-            samples: (history.samples(Outcome::Ok), history.samples(Outcome::Info), history.samples(Outcome::Fail)),
+            stats: &stats,
+            samples: (
+                history.samples(WriteOutcome::Ok),
+                history.samples(WriteOutcome::Unknown),
+                history.samples(WriteOutcome::Fail),
+            ),
             span: self.span,
-            trouble,
+            abort_reason: failure,
             checked: self.checked,
         };
         report::write(dir, &found)

@@ -9,7 +9,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     /// kill -9 of a node that leads a group.
     KillLeader,
     /// kill -9 of a majority.
@@ -49,7 +49,7 @@ pub enum Kind {
     /// A node of the older release joins.
     JoinOlder,
     /// The bucket cannot be reached.
-    BucketAway,
+    BucketUnavailable,
     /// Every bucket request takes seconds.
     BucketSlow,
     /// The bucket fails most requests, some after executing them.
@@ -58,14 +58,14 @@ pub enum Kind {
 
 /// The fault injection tools available on this machine.
 #[derive(Debug, Clone, Copy)]
-pub struct Means {
+pub struct Capabilities {
     pub namespaces: bool,
     pub tap: bool,
     pub strace: bool,
     pub faketime: bool,
 }
 
-impl Kind {
+impl FaultKind {
     /// The name used in reports and by `--only`.
     pub fn name(self) -> &'static str {
         match self {
@@ -88,35 +88,35 @@ impl Kind {
             Self::Downgrade => "downgrade",
             Self::JoinNewer => "join-newer",
             Self::JoinOlder => "join-older",
-            Self::BucketAway => "bucket-away",
+            Self::BucketUnavailable => "bucket-away",
             Self::BucketSlow => "bucket-slow",
             Self::BucketFails => "bucket-fails",
         }
     }
 
     /// The reason this fault cannot be injected on this machine, if any.
-    pub fn impossible(self, means: Means) -> Option<&'static str> {
+    pub fn unsupported_reason(self, capabilities: Capabilities) -> Option<&'static str> {
         match self {
-            Self::Cut | Self::CutOneWay | Self::Loss | Self::Delay | Self::DiskFull if !means.namespaces => {
+            Self::Cut | Self::CutOneWay | Self::Loss | Self::Delay | Self::DiskFull if !capabilities.namespaces => {
                 Some("needs network namespaces")
             }
-            Self::Delay if !means.tap => Some("needs /dev/net/tun"),
-            Self::SyncFails if !means.strace => Some("needs strace"),
-            Self::Skew if !means.faketime => Some("needs libfaketime"),
+            Self::Delay if !capabilities.tap => Some("needs /dev/net/tun"),
+            Self::SyncFails if !capabilities.strace => Some("needs strace"),
+            Self::Skew if !capabilities.faketime => Some("needs libfaketime"),
             _ => None,
         }
     }
 
     /// Whether a majority survives the fault. If so, write gaps are measured from its start, otherwise from its end.
-    pub fn majority_stays(self) -> bool {
+    pub fn majority_survives(self) -> bool {
         !matches!(self, Self::KillMajority | Self::KillAll)
     }
 }
 
 /// One fault of a schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Step {
-    pub kind: Kind,
+pub struct ScheduledFault {
+    pub kind: FaultKind,
     /// How long the fault lasts.
     pub hold_ms: u64,
     /// The pause after the fault is healed.
@@ -130,11 +130,11 @@ pub struct Profile {
     /// Initial number of nodes.
     pub nodes: usize,
     /// Maximum number of nodes at any time.
-    pub most: usize,
+    pub max_nodes: usize,
     /// Duration of the fault phase. The first round completes even if it takes longer.
     pub seconds: u64,
     /// The faults of one round.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<FaultKind>,
     /// Whether faults run in the listed order instead of being shuffled.
     pub in_order: bool,
     /// Minimum and maximum duration of a fault.
@@ -148,7 +148,7 @@ pub struct Profile {
     /// Number of rule groups evaluated during the run.
     pub rule_groups: usize,
     /// Maximum p99 write gap after a fault; 0 sets no target.
-    pub gap_bar_ms: u64,
+    pub max_gap_ms: u64,
     /// Whether no query may fail.
     pub no_failed_query: bool,
     /// Whether clients send only to ready nodes, as behind a load balancer. If so, no write may fail.
@@ -162,8 +162,8 @@ impl Profile {
 
     /// A profile by its name.
     pub fn named(name: &str) -> Option<Self> {
-        use Kind::*;
-        let few = vec![
+        use FaultKind::*;
+        let basic = vec![
             KillLeader,
             KillMajority,
             KillAll,
@@ -176,23 +176,23 @@ impl Profile {
             SyncFails,
             Rolling,
             Replace,
-            BucketAway,
+            BucketUnavailable,
             BucketSlow,
             BucketFails,
         ];
         let short = Self {
             name: "short",
             nodes: 3,
-            most: 3,
+            max_nodes: 3,
             seconds: 90,
-            kinds: few.clone(),
+            kinds: basic.clone(),
             in_order: false,
             hold_ms: (1_500, 4_000),
             rest_ms: (1_500, 3_000),
             period_ms: 0,
             load_series: 0,
             rule_groups: 0,
-            gap_bar_ms: 0,
+            max_gap_ms: 0,
             no_failed_query: false,
             balanced: false,
         };
@@ -215,7 +215,7 @@ impl Profile {
                 hold_ms: (2_000, 6_000),
                 period_ms: 20_000,
                 load_series: 100_000,
-                gap_bar_ms: 3_000,
+                max_gap_ms: 3_000,
                 ..short
             },
             "kill-all" => Self {
@@ -230,13 +230,13 @@ impl Profile {
             "elastic" => Self {
                 name: "elastic",
                 nodes: 1,
-                most: 5,
+                max_nodes: 5,
                 seconds: 0,
                 kinds: [[Grow; 4], [Shrink; 4]].concat(),
                 in_order: true,
                 rest_ms: (5_000, 10_000),
                 load_series: 10_000,
-                gap_bar_ms: 3_000,
+                max_gap_ms: 3_000,
                 no_failed_query: true,
                 ..short
             },
@@ -247,7 +247,7 @@ impl Profile {
                 in_order: true,
                 rest_ms: (3_000, 5_000),
                 load_series: 10_000,
-                gap_bar_ms: 3_000,
+                max_gap_ms: 3_000,
                 no_failed_query: true,
                 balanced: true,
                 ..short
@@ -263,9 +263,9 @@ impl Profile {
             "long" => Self {
                 name: "long",
                 nodes: 5,
-                most: 6,
+                max_nodes: 6,
                 seconds: 3_600,
-                kinds: [few, vec![Grow, Shrink, Skew]].concat(),
+                kinds: [basic, vec![Grow, Shrink, Skew]].concat(),
                 hold_ms: (2_000, 15_000),
                 rest_ms: (2_000, 10_000),
                 load_series: 20_000,
@@ -277,16 +277,16 @@ impl Profile {
     }
 
     /// Returns the faults of one round, which covers all of the profile's kinds.
-    pub fn round(&self, seed: u64, round: u64) -> Vec<Step> {
+    pub fn round(&self, seed: u64, round: u64) -> Vec<ScheduledFault> {
         let mut rng = StdRng::seed_from_u64(seed.wrapping_add(round.wrapping_mul(0x9e37_79b9)));
         let mut kinds = self.kinds.clone();
         if !self.in_order {
             kinds.shuffle(&mut rng);
         }
-        let mut draw = |(least, most): (u64, u64)| rng.random_range(least..=most);
+        let mut draw = |(min, max): (u64, u64)| rng.random_range(min..=max);
         kinds
             .iter()
-            .map(|kind| Step { kind: *kind, hold_ms: draw(self.hold_ms), rest_ms: draw(self.rest_ms) })
+            .map(|kind| ScheduledFault { kind: *kind, hold_ms: draw(self.hold_ms), rest_ms: draw(self.rest_ms) })
             .collect()
     }
 }
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(profile.round(3, 1), profile.round(3, 1));
         assert_ne!(profile.round(3, 1), profile.round(4, 1));
         assert_ne!(profile.round(3, 1), profile.round(3, 2));
-        let mut kinds: Vec<Kind> = profile.round(3, 1).iter().map(|step| step.kind).collect();
+        let mut kinds: Vec<FaultKind> = profile.round(3, 1).iter().map(|step| step.kind).collect();
         let mut expected = profile.kinds.clone();
         kinds.sort_unstable();
         expected.sort_unstable();
@@ -310,8 +310,9 @@ mod tests {
 
     #[test]
     fn growing_comes_before_shrinking() {
-        let kinds: Vec<Kind> = Profile::named("elastic").unwrap().round(1, 0).iter().map(|step| step.kind).collect();
-        assert_eq!(kinds, [[Kind::Grow; 4], [Kind::Shrink; 4]].concat());
+        let kinds: Vec<FaultKind> =
+            Profile::named("elastic").unwrap().round(1, 0).iter().map(|step| step.kind).collect();
+        assert_eq!(kinds, [[FaultKind::Grow; 4], [FaultKind::Shrink; 4]].concat());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use metrolith::env::{Disk, SimDisk, SystemClock};
-use metrolith::raft::{GroupSummary, Metrics, RaftError, Salvage, Step, read_log};
+use metrolith::raft::{GroupSummary, Metrics, RaftError, ReplayStep, Salvage, read_log};
 use prometheus_client::registry::Registry;
 
 const DIR: &str = "/log";
@@ -57,8 +57,8 @@ fn salvage(disk: &SimDisk) {
     let mut salvage = read.expect("a log whose files can be read");
     for group in salvage.groups() {
         let mut last = None;
-        let each = &mut |step: Step<'_>| {
-            if let Step::Entry(index, _) = step {
+        let each = &mut |step: ReplayStep<'_>| {
+            if let ReplayStep::Entry(index, _) = step {
                 assert!(last < Some(index), "{index} after {last:?}");
                 last = Some(index);
             }

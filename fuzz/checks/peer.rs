@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use metrolith::error::{Error, Kind};
 use metrolith::ingest::reply::read_append_reply;
-use metrolith::ingest::rows::{Rows, unpack};
-use metrolith::meta::{Answer, Command, Machine, State};
+use metrolith::ingest::rows::{ForwardedRows, unpack};
+use metrolith::meta::{Command, MetaMachine, MetaReply, State};
 use metrolith::model::Batch;
 use metrolith::peers;
 use metrolith::promql::exec::partial::{Reader, Shape};
@@ -30,7 +30,7 @@ pub fn peer_messages(data: &[u8]) -> bool {
         2 => read_append_reply(bytes, 3).is_ok(),
         3 => partials(bytes),
         4 => commands(bytes),
-        5 => Answer::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
+        5 => MetaReply::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
         6 => snapshot(bytes),
         7 => question(bytes),
         _ => false,
@@ -39,7 +39,7 @@ pub fn peer_messages(data: &[u8]) -> bool {
 
 fn rows(bytes: &[u8]) -> bool {
     let mut batch = Batch::default();
-    Rows::read(bytes).is_ok_and(|rows| rows.batch_bytes() < ROOM && rows.decode(&mut batch).is_ok())
+    ForwardedRows::read(bytes).is_ok_and(|rows| rows.batch_bytes() < ROOM && rows.decode(&mut batch).is_ok())
 }
 
 fn compressed(bytes: &[u8]) -> bool {
@@ -52,7 +52,7 @@ fn question(bytes: &[u8]) -> bool {
     let Some((length, rest)) = bytes.split_first_chunk() else { return false };
     let uncompressed_bytes = u64::from(u32::from_le_bytes(*length));
     let body = Bytes::copy_from_slice(rest);
-    peers::unpack(What::Raft(RaftMessage { group: 1, to: 2, body, uncompressed_bytes })).is_ok()
+    peers::decompress_request(What::Raft(RaftMessage { group: 1, to: 2, body, uncompressed_bytes })).is_ok()
 }
 
 fn partials(bytes: &[u8]) -> bool {
@@ -84,6 +84,6 @@ fn commands(mut bytes: &[u8]) -> bool {
 }
 
 fn snapshot(bytes: &[u8]) -> bool {
-    let (mut machine, _views) = Machine::new();
+    let (mut machine, _views) = MetaMachine::new();
     machine.restore(&mut &bytes[..]).is_ok()
 }

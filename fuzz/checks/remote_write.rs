@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use metrolith::ingest::decode::{DecodeError, DecodeLimits, Decoder, Fault, Protocol};
+use metrolith::ingest::decode::{DecodeError, DecodeLimits, Decoder, Protocol, WireErrorKind};
 use metrolith::model::{Labels, TenantId};
 use metrolith::proto::{prometheus, write_v2};
 use prost::Message;
@@ -59,8 +59,10 @@ fn decode(protocol: Protocol, data: &[u8]) -> Option<Decoder> {
         Ok(()) => Some(decoder),
         Err(DecodeError::Malformed { error, .. }) => {
             assert!(decoder.batch.series.is_empty() && decoder.batch.samples.is_empty());
-            let stricter =
-                matches!(error.fault, Fault::TooMany { .. } | Fault::WireType(3 | 4) | Fault::OtherVersion { .. });
+            let stricter = matches!(
+                error.fault,
+                WireErrorKind::TooMany { .. } | WireErrorKind::WireType(3 | 4) | WireErrorKind::OtherVersion { .. }
+            );
             assert!(stricter || !oracle_accepts, "only we refuse it: {error}");
             None
         }

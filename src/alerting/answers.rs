@@ -10,46 +10,46 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::model::TenantId;
-use crate::rules::template::Answer;
+use crate::rules::template::TemplateQueryResult;
 
 /// Maximum weight of the whole cache and of one entry. Templates normally show only a few samples.
-const KEPT: (usize, usize) = (50_000, 100);
+const MAX_WEIGHTS: (usize, usize) = (50_000, 100);
 
 /// The evaluation time, the source tenants and the query text.
-pub(super) type Question = (i64, Vec<TenantId>, String);
+pub(super) type TemplateQueryKey = (i64, Vec<TenantId>, String);
 
 /// Template query results from recent evaluations.
 #[derive(Default)]
-pub struct TemplateAnswers(Mutex<Known>);
+pub struct TemplateQueryCache(Mutex<TemplateCacheEntries>);
 
 #[derive(Default)]
-struct Known {
-    answers: BTreeMap<Question, Answer>,
+struct TemplateCacheEntries {
+    results: BTreeMap<TemplateQueryKey, TemplateQueryResult>,
     /// Number of entries plus the number of samples in them.
-    count: usize,
+    weight: usize,
 }
 
-fn count_of(answer: &Answer) -> usize {
-    1 + answer.as_ref().map_or(0, |found| found.len())
+fn weight_of(result: &TemplateQueryResult) -> usize {
+    1 + result.as_ref().map_or(0, |found| found.len())
 }
 
-impl TemplateAnswers {
-    pub(super) fn get(&self, question: &Question) -> Option<Answer> {
-        self.0.lock().answers.get(question).cloned()
+impl TemplateQueryCache {
+    pub(super) fn get(&self, key: &TemplateQueryKey) -> Option<TemplateQueryResult> {
+        self.0.lock().results.get(key).cloned()
     }
 
     /// Caches a result, evicting the oldest entries if the cache is full.
-    pub(super) fn keep(&self, question: Question, answer: &Answer) {
-        if count_of(answer) > KEPT.1 {
+    pub(super) fn insert(&self, key: TemplateQueryKey, result: &TemplateQueryResult) {
+        if weight_of(result) > MAX_WEIGHTS.1 {
             return;
         }
-        let mut known = self.0.lock();
-        let before = known.answers.insert(question, answer.clone());
-        known.count = known.count + count_of(answer) - before.as_ref().map_or(0, count_of);
-        while known.count > KEPT.0
-            && let Some((_, oldest)) = known.answers.pop_first()
+        let mut entries = self.0.lock();
+        let before = entries.results.insert(key, result.clone());
+        entries.weight = entries.weight + weight_of(result) - before.as_ref().map_or(0, weight_of);
+        while entries.weight > MAX_WEIGHTS.0
+            && let Some((_, oldest)) = entries.results.pop_first()
         {
-            known.count -= count_of(&oldest);
+            entries.weight -= weight_of(&oldest);
         }
     }
 }
@@ -59,13 +59,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_answers_make_room() {
-        let (answers, question) = (TemplateAnswers::default(), |t: i64| (t, Vec::new(), "up".to_owned()));
-        for t in (0..=KEPT.0 as i64).chain([KEPT.0 as i64]) {
-            answers.keep(question(t), &Err("no".into()));
+    fn the_oldest_results_are_evicted() {
+        let (answers, key) = (TemplateQueryCache::default(), |t: i64| (t, Vec::new(), "up".to_owned()));
+        for t in (0..=MAX_WEIGHTS.0 as i64).chain([MAX_WEIGHTS.0 as i64]) {
+            answers.insert(key(t), &Err("no".into()));
         }
-        assert!(answers.get(&question(0)).is_none() && answers.get(&question(1)).is_some());
-        let known = answers.0.lock();
-        assert_eq!((known.answers.len(), known.count), (KEPT.0, KEPT.0));
+        assert!(answers.get(&key(0)).is_none() && answers.get(&key(1)).is_some());
+        let entries = answers.0.lock();
+        assert_eq!((entries.results.len(), entries.weight), (MAX_WEIGHTS.0, MAX_WEIGHTS.0));
     }
 }

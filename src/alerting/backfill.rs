@@ -19,7 +19,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::definition::{Definition, GroupKey};
 use super::state::RuleGroup;
-use super::work::Tools;
+use super::work::RulerContext;
 use super::writing::push;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Batch, StepGrid, TenantId};
@@ -32,20 +32,20 @@ use crate::rules::file::RuleKind;
 use recorder::Recorder;
 
 /// Initial and maximum number of slots per query. The number doubles after a success and halves after a failure.
-const SLOTS: [i64; 2] = [250, 11_000];
+const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
 /// Samples are stored once their [`Batch::weight`] reaches this.
-const BATCH: usize = 500_000;
+const BATCH_WEIGHT: usize = 500_000;
 /// A rule is abandoned after this many consecutive failed evaluations: it does not fit the historical data.
-const MOST_FAILURES: usize = 100;
+const MAX_CONSECUTIVE_FAILURES: usize = 100;
 /// Delay before retrying after a transient error.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Limits on this node's unfinished jobs and, below, on the jobs it lists.
-const MOST_WAITING: usize = 20;
-const REMEMBERED: usize = 100;
+const MAX_UNFINISHED_JOBS: usize = 20;
+const MAX_LISTED_JOBS: usize = 100;
 
 /// The rules and time range to backfill.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct BackfillSpec {
     pub tenant: TenantId,
     /// Restricts the job to this rule file or configuration API namespace.
     pub namespace: Option<String>,
@@ -68,7 +68,7 @@ pub enum JobState {
 }
 
 #[derive(Debug, Clone)]
-pub struct Progress {
+pub struct BackfillProgress {
     pub state: JobState,
     /// Number of rules completed.
     pub rules_done: usize,
@@ -84,26 +84,26 @@ pub struct Progress {
     pub failure: Option<String>,
 }
 
-pub struct Job {
+pub struct BackfillJob {
     /// Unique on this node only.
     pub id: u64,
-    pub wanted: Wanted,
+    pub spec: BackfillSpec,
     /// Number of recording rules to backfill.
     pub rules: usize,
-    progress: Mutex<Progress>,
+    progress: Mutex<BackfillProgress>,
 }
 
-impl Job {
-    pub fn progress(&self) -> Progress {
+impl BackfillJob {
+    pub fn progress(&self) -> BackfillProgress {
         self.progress.lock().clone()
     }
 
-    fn note(&self, change: impl FnOnce(&mut Progress)) {
+    fn update_progress(&self, change: impl FnOnce(&mut BackfillProgress)) {
         change(&mut self.progress.lock());
     }
 
     /// Moves the job to a final state. Returns `false`, and changes nothing, if it had already finished.
-    fn end(&self, state: JobState) -> bool {
+    fn finish(&self, state: JobState) -> bool {
         let mut progress = self.progress.lock();
         let is_open = matches!(progress.state, JobState::Waiting | JobState::Running);
         if is_open {
@@ -115,32 +115,32 @@ impl Job {
 
 /// The backfill jobs of this node. They do not survive a restart.
 pub struct Backfills {
-    tools: Arc<Tools>,
-    turn: Arc<tokio::sync::Mutex<()>>,
-    jobs: Mutex<Jobs>,
+    context: Arc<RulerContext>,
+    run_lock: Arc<tokio::sync::Mutex<()>>,
+    jobs: Mutex<BackfillJobs>,
 }
 
 #[derive(Default)]
-struct Jobs {
-    known: BTreeMap<u64, (Arc<Job>, AbortHandle)>,
+struct BackfillJobs {
+    by_id: BTreeMap<u64, (Arc<BackfillJob>, AbortHandle)>,
     tasks: JoinSet<()>,
 }
 
-type Groups = Vec<(GroupKey, Arc<RuleGroup>)>;
+type SelectedGroups = Vec<(GroupKey, Arc<RuleGroup>)>;
 
 impl Backfills {
-    pub fn new(tools: Arc<Tools>) -> Self {
-        Self { tools, turn: Arc::default(), jobs: Mutex::default() }
+    pub fn new(context: Arc<RulerContext>) -> Self {
+        Self { context, run_lock: Arc::default(), jobs: Mutex::default() }
     }
 
     /// Starts a job with the current rule definitions.
-    pub async fn begin(&self, wanted: Wanted) -> Result<Arc<Job>, Error> {
-        let client = &self.tools.client;
+    pub async fn start(&self, spec: BackfillSpec) -> Result<Arc<BackfillJob>, Error> {
+        let client = &self.context.client;
         client.barrier().await?;
-        let groups: Groups = {
+        let groups: SelectedGroups = {
             let state = client.state.read();
-            let of_wanted = state.groups.iter().filter(|(key, _)| wanted.names(key));
-            of_wanted.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+            let matching = state.groups.iter().filter(|(key, _)| spec.matches(key));
+            matching.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
         };
         let rules = groups.iter().map(|(_, group)| recording_rules(&group.definition)).sum();
         if rules == 0 {
@@ -148,11 +148,11 @@ impl Backfills {
         }
         let mut jobs = self.jobs.lock();
         while jobs.tasks.try_join_next().is_some() {}
-        if jobs.tasks.len() >= MOST_WAITING {
-            return Err(Error::new(Kind::Limited, format!("{MOST_WAITING} backfill jobs are already queued")));
+        if jobs.tasks.len() >= MAX_UNFINISHED_JOBS {
+            return Err(Error::new(Kind::Limited, format!("{MAX_UNFINISHED_JOBS} backfill jobs are already queued")));
         }
-        let id = jobs.known.last_key_value().map_or(1, |(last, _)| last + 1);
-        let progress = Progress {
+        let id = jobs.by_id.last_key_value().map_or(1, |(last, _)| last + 1);
+        let progress = BackfillProgress {
             state: JobState::Waiting,
             rules_done: 0,
             evaluated_to: None,
@@ -161,31 +161,32 @@ impl Backfills {
             failed: 0,
             failure: None,
         };
-        let job = Arc::new(Job { id, wanted, rules, progress: Mutex::new(progress) });
-        let task = jobs.tasks.spawn(run(Arc::clone(&self.tools), Arc::clone(&self.turn), Arc::clone(&job), groups));
-        jobs.known.insert(id, (Arc::clone(&job), task));
-        if jobs.known.len() > REMEMBERED {
-            jobs.known.pop_first();
+        let job = Arc::new(BackfillJob { id, spec, rules, progress: Mutex::new(progress) });
+        let task =
+            jobs.tasks.spawn(run(Arc::clone(&self.context), Arc::clone(&self.run_lock), Arc::clone(&job), groups));
+        jobs.by_id.insert(id, (Arc::clone(&job), task));
+        if jobs.by_id.len() > MAX_LISTED_JOBS {
+            jobs.by_id.pop_first();
         }
         Ok(job)
     }
 
     /// The jobs of a tenant.
-    pub fn of(&self, tenant: &TenantId) -> Vec<Arc<Job>> {
+    pub fn jobs_of(&self, tenant: &TenantId) -> Vec<Arc<BackfillJob>> {
         let jobs = self.jobs.lock();
-        jobs.known.values().map(|(job, _)| job).filter(|job| job.wanted.tenant == *tenant).cloned().collect()
+        jobs.by_id.values().map(|(job, _)| job).filter(|job| job.spec.tenant == *tenant).cloned().collect()
     }
 
     /// Stops a tenant's job. Returns `None` if the job does not exist or has already finished.
     pub fn stop(&self, tenant: &TenantId, id: u64) -> Option<()> {
         let jobs = self.jobs.lock();
-        let (job, task) = jobs.known.get(&id).filter(|(job, _)| job.wanted.tenant == *tenant)?;
-        job.end(JobState::Stopped).then(|| task.abort())
+        let (job, task) = jobs.by_id.get(&id).filter(|(job, _)| job.spec.tenant == *tenant)?;
+        job.finish(JobState::Stopped).then(|| task.abort())
     }
 }
 
-impl Wanted {
-    fn names(&self, key: &GroupKey) -> bool {
+impl BackfillSpec {
+    fn matches(&self, key: &GroupKey) -> bool {
         key.tenant == self.tenant
             && self.namespace.as_ref().is_none_or(|namespace| key.namespace == *namespace)
             && self.group.as_ref().is_none_or(|group| key.name == *group)
@@ -196,18 +197,23 @@ fn recording_rules(definition: &Definition) -> usize {
     definition.group.rules.iter().filter(|rule| matches!(rule.kind, RuleKind::Record(_))).count()
 }
 
-async fn run(tools: Arc<Tools>, turn: Arc<tokio::sync::Mutex<()>>, job: Arc<Job>, groups: Groups) {
-    let _turn = turn.lock().await;
-    job.note(|progress| progress.state = JobState::Running);
+async fn run(
+    context: Arc<RulerContext>,
+    run_lock: Arc<tokio::sync::Mutex<()>>,
+    job: Arc<BackfillJob>,
+    groups: SelectedGroups,
+) {
+    let _guard = run_lock.lock().await;
+    job.update_progress(|progress| progress.state = JobState::Running);
     let mut outcome = Ok(());
     for (key, group) in &groups {
-        let pass = Pass { tools: &tools, job: &job, key, definition: &group.definition };
-        outcome = pass.run().await;
+        let backfill = GroupBackfill { context: &context, job: &job, key, definition: &group.definition };
+        outcome = backfill.run().await;
         if outcome.is_err() {
             break;
         }
     }
-    let (tenant, Progress { samples, failed, failure, .. }) = (job.wanted.tenant.as_str(), job.progress());
+    let (tenant, BackfillProgress { samples, failed, failure, .. }) = (job.spec.tenant.as_str(), job.progress());
     if let Some(why) = failure.filter(|_| samples == 0) {
         outcome = outcome.and(Err(why));
     }
@@ -215,7 +221,7 @@ async fn run(tools: Arc<Tools>, turn: Arc<tokio::sync::Mutex<()>>, job: Arc<Job>
         Ok(()) => tracing::info!(job = job.id, tenant, samples, failed, "backfill of rules finished"),
         Err(why) => tracing::warn!(job = job.id, tenant, samples, why, "backfill of rules failed"),
     }
-    job.end(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
+    job.finish(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
 }
 
 fn is_timeout(e: &QueryError) -> bool {
@@ -223,21 +229,21 @@ fn is_timeout(e: &QueryError) -> bool {
 }
 
 /// The backfill of one rule group.
-struct Pass<'a> {
-    tools: &'a Tools,
-    job: &'a Job,
+struct GroupBackfill<'a> {
+    context: &'a RulerContext,
+    job: &'a BackfillJob,
     key: &'a GroupKey,
     definition: &'a Definition,
 }
 
-impl Pass<'_> {
+impl GroupBackfill<'_> {
     /// Backfills the rules in order. An error names the rule that failed.
     async fn run(&self) -> Result<(), String> {
-        let rules = CompiledRule::of(&self.definition.group, self.tools.parse)?;
+        let rules = CompiledRule::compile_group(&self.definition.group, self.context.parse)?;
         for (rule, written) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none()) {
             let named = |why| format!("group {:?}, rule {:?}: {why}", self.key.name, rule.name);
             self.record(rule, &written.expr).await.map_err(named)?;
-            self.job.note(|progress| {
+            self.job.update_progress(|progress| {
                 progress.rules_done += 1;
                 progress.evaluated_to = None;
             });
@@ -247,9 +253,9 @@ impl Pass<'_> {
 
     async fn record(&self, rule: &CompiledRule, expr: &str) -> Result<(), String> {
         let (grid, interval) = (self.key.grid(self.definition), self.definition.interval_ms);
-        let [first, last] = self.job.wanted.range.map(|t| grid.slot_at(t));
-        let mut slot = if first < self.job.wanted.range[0] { grid.after(first) } else { first };
-        let (mut slots, mut failures) = (SLOTS[0], 0);
+        let [first, last] = self.job.spec.range.map(|t| grid.slot_at(t));
+        let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
+        let (mut slots, mut failures) = (SLOTS_PER_QUERY[0], 0);
         let (mut recorder, mut batch) = (Recorder::new(rule), Batch::default());
         while slot <= last {
             let end = slot.saturating_add((slots - 1) * interval).min(last);
@@ -270,24 +276,24 @@ impl Pass<'_> {
                     continue;
                 }
                 Err(why) => {
-                    self.note_failure(rule, why);
+                    self.record_failure(rule, why);
                     failures += 1;
-                    if failures >= MOST_FAILURES {
+                    if failures >= MAX_CONSECUTIVE_FAILURES {
                         break;
                     }
                 }
             }
-            if batch.weight() >= BATCH {
+            if batch.weight() >= BATCH_WEIGHT {
                 self.store(std::mem::take(&mut batch)).await?;
             }
-            self.job.note(|progress| progress.evaluated_to = Some(end));
-            (slot, slots) = (grid.after(end), (slots * 2).min(SLOTS[1]));
+            self.job.update_progress(|progress| progress.evaluated_to = Some(end));
+            (slot, slots) = (grid.after(end), (slots * 2).min(SLOTS_PER_QUERY[1]));
         }
         self.store(batch).await
     }
 
-    fn note_failure(&self, rule: &CompiledRule, why: String) {
-        self.job.note(|progress| {
+    fn record_failure(&self, rule: &CompiledRule, why: String) {
+        self.job.update_progress(|progress| {
             progress.failed += 1;
             progress.failure = Some(format!("group {:?}, rule {:?}: {why}", self.key.name, rule.name));
         });
@@ -298,9 +304,9 @@ impl Pass<'_> {
         let (tenant, sources) = (self.key.tenant.clone(), self.definition.sources());
         let request = QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Range(times));
         loop {
-            match self.tools.evaluator.ask.one(request.clone()).await {
+            match self.context.evaluator.querier.query_one(request.clone()).await {
                 Ok(value) => return Ok(value),
-                Err(e) if e.kind() == Kind::Unavailable && !is_timeout(&e) => tokio::time::sleep(RETRY).await,
+                Err(e) if e.kind() == Kind::Unavailable && !is_timeout(&e) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(e) => return Err(e.to_string()),
             }
         }
@@ -309,15 +315,15 @@ impl Pass<'_> {
     /// Stores samples, retrying while the cluster is unavailable.
     async fn store(&self, batch: Batch) -> Result<(), String> {
         while !batch.series.is_empty() {
-            match self.tools.writer.ingest.store_computed(&self.key.tenant, &batch).await {
+            match self.context.writer.ingest.store_computed(&self.key.tenant, &batch).await {
                 Ok(outcome) => {
-                    self.job.note(|progress| {
+                    self.job.update_progress(|progress| {
                         progress.samples += outcome.samples + outcome.histograms;
                         progress.refused += outcome.rejected.total();
                     });
                     break;
                 }
-                Err(e) if e.kind() == Kind::Unavailable => tokio::time::sleep(RETRY).await,
+                Err(e) if e.kind() == Kind::Unavailable => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(e) => return Err(e.to_string()),
             }
         }

@@ -8,22 +8,22 @@
 use std::time::Duration;
 
 use super::command::Command;
-use super::machine::Shared;
-use super::state::Refusal;
+use super::machine::AlertingStateHandle;
+use super::state::CommandRejection;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::raft::{Group, GroupId, Host};
 
 /// How long a request waits for the replica on a starting node and, below, the polling interval.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-const START_CHECK: Duration = Duration::from_millis(20);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handle to the alerting group. Clones share its state.
 #[derive(Clone)]
 pub struct Client {
     pub host: Host,
     /// The state applied by the local replica.
-    pub state: Shared,
+    pub state: AlertingStateHandle,
     /// Used to reach the other nodes.
     pub meta: meta::Client,
 }
@@ -35,35 +35,36 @@ impl Client {
     }
 
     /// Waits briefly for the local replica. A node that has just started or joined does not have one yet.
-    pub async fn known(&self) -> Result<(), Error> {
+    pub async fn wait_for_replica(&self) -> Result<(), Error> {
         let began = self.meta.clock.monotonic();
         loop {
-            let is_founded = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
-            match self.way() {
-                Err(e) if is_founded && self.meta.clock.monotonic() - began >= START_TIMEOUT => return Err(e),
-                Err(_) if is_founded => tokio::time::sleep(START_CHECK).await,
+            let group_exists = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
+            match self.group_client() {
+                Err(e) if group_exists && self.meta.clock.monotonic() - began >= START_TIMEOUT => return Err(e),
+                Err(_) if group_exists => tokio::time::sleep(START_POLL_INTERVAL).await,
                 _ => return Ok(()),
             }
         }
     }
 
-    fn way(&self) -> Result<meta::Client, Error> {
-        let why = "this node has no replica of the alerting group yet: the group is created once all nodes \
+    fn group_client(&self) -> Result<meta::Client, Error> {
+        let message = "this node has no replica of the alerting group yet: the group is created once all nodes \
                    run a release that evaluates rules";
-        let group = self.group().ok_or_else(|| Error::new(Kind::Unavailable, why))?;
+        let group = self.group().ok_or_else(|| Error::new(Kind::Unavailable, message))?;
         Ok(meta::Client { group, ..self.meta.clone() })
     }
 
     /// Proposes a command and returns its reply.
-    pub async fn propose<C: Command>(&self, command: &C) -> Result<Result<C::Answer, Refusal>, Error> {
-        let reply = self.way()?.propose_entry(command.encode()).await;
+    pub async fn propose<C: Command>(&self, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
+        let reply = self.group_client()?.propose_entry(command.encode()).await;
         let reply = reply.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        C::answer(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode the alerting group's reply: {e}")))
+        C::decode_reply(&reply)
+            .map_err(|e| Error::new(Kind::Internal, format!("decode the alerting group's reply: {e}")))
     }
 
     /// Waits until the local replica has applied every command acknowledged before this call.
     pub async fn barrier(&self) -> Result<(), Error> {
-        let waited = self.way()?.barrier().await;
+        let waited = self.group_client()?.barrier().await;
         waited.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
     }
 }

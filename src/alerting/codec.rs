@@ -5,16 +5,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::ingest::codec::{Malformed, Reader, put_f64, put_str, put_varint};
+use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
 use crate::ingest::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
 use crate::promql::exec::column::Sample;
 
-pub(super) fn put_bool(out: &mut Vec<u8>, is: bool) {
-    out.push(u8::from(is));
+pub(super) fn put_bool(out: &mut Vec<u8>, value: bool) {
+    out.push(u8::from(value));
 }
 
-pub(super) fn read_bool(r: &mut Reader<'_>) -> Result<bool, Malformed> {
+pub(super) fn read_bool(r: &mut ByteReader<'_>) -> Result<bool, Malformed> {
     match r.byte("flag")? {
         0 => Ok(false),
         1 => Ok(true),
@@ -22,7 +22,7 @@ pub(super) fn read_bool(r: &mut Reader<'_>) -> Result<bool, Malformed> {
     }
 }
 
-pub(super) fn put_texts(out: &mut Vec<u8>, texts: &BTreeMap<String, String>) {
+pub(super) fn put_string_map(out: &mut Vec<u8>, texts: &BTreeMap<String, String>) {
     put_varint(out, texts.len() as u64);
     for (name, text) in texts {
         put_str(out, name);
@@ -30,7 +30,7 @@ pub(super) fn put_texts(out: &mut Vec<u8>, texts: &BTreeMap<String, String>) {
     }
 }
 
-pub(super) fn read_texts(r: &mut Reader<'_>) -> Result<BTreeMap<String, String>, Malformed> {
+pub(super) fn read_string_map(r: &mut ByteReader<'_>) -> Result<BTreeMap<String, String>, Malformed> {
     (0..r.count("texts")?).map(|_| Ok((r.str("name")?.to_owned(), r.str("text")?.to_owned()))).collect()
 }
 
@@ -38,7 +38,7 @@ pub(super) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     put_str(out, labels.canonical());
 }
 
-pub(super) fn read_labels(r: &mut Reader<'_>) -> Result<Labels, Malformed> {
+pub(super) fn read_labels(r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
     let canonical = r.str("labels")?;
     Labels::from_canonical(canonical).ok_or_else(|| r.malformed("labels"))
 }
@@ -56,7 +56,7 @@ pub(super) fn put_sample(out: &mut Vec<u8>, sample: &Sample) {
     }
 }
 
-pub(super) fn read_sample(r: &mut Reader<'_>) -> Result<Sample, Malformed> {
+pub(super) fn read_sample(r: &mut ByteReader<'_>) -> Result<Sample, Malformed> {
     match r.byte("sample")? {
         0 => Ok(Sample::Float(r.f64("value")?)),
         1 => Ok(Sample::Histogram(Arc::new(read_histogram(r)?))),

@@ -10,11 +10,11 @@ use bytes::Bytes;
 
 use super::definition::{Definition, GroupKey, Origin};
 use super::delta::{put_rule, put_time, read_rule, read_time};
-use super::elections::Hear;
-use super::log::Told;
-use super::parts::{DecideParts, Part};
-use super::state::{Position, Pulse, Refusal, RuleGroup, RuleState, State};
-use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use super::elections::ObserveReplica;
+use super::log::Delivery;
+use super::parts::{DecideParts, DecisionPart};
+use super::state::{CommandRejection, Pulse, RuleGroup, RuleState, State, StepPosition};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 
 /// Format version of entries and replies.
@@ -23,7 +23,7 @@ const VERSION: u8 = 1;
 /// A command for the alerting state machine.
 pub trait Command {
     /// The reply on success.
-    type Answer: Answer;
+    type CommandReply: CommandReply;
     /// The command number in the encoded entry.
     const KIND: u8;
     /// Appends the encoded payload.
@@ -37,60 +37,60 @@ pub trait Command {
     }
 
     /// Decodes the state machine's reply.
-    fn answer(reply: &[u8]) -> Result<Result<Self::Answer, Refusal>, Malformed> {
-        let mut r = Reader::new(reply);
+    fn decode_reply(reply: &[u8]) -> Result<Result<Self::CommandReply, CommandRejection>, Malformed> {
+        let mut r = ByteReader::new(reply);
         Ok(match r.byte("answer")? {
-            0 => Ok(Self::Answer::read(&mut r)?),
-            1 => Err(Refusal::Gone),
-            2 => Err(Refusal::Stale),
-            3 => Err(Refusal::Ahead),
-            _ => Err(Refusal::Invalid(r.str("refusal")?.to_owned())),
+            0 => Ok(Self::CommandReply::read(&mut r)?),
+            1 => Err(CommandRejection::Gone),
+            2 => Err(CommandRejection::Stale),
+            3 => Err(CommandRejection::Ahead),
+            _ => Err(CommandRejection::Invalid(r.str("refusal")?.to_owned())),
         })
     }
 }
 
 /// The payload of a successful reply.
-pub trait Answer: Sized {
+pub trait CommandReply: Sized {
     fn put(&self, out: &mut Vec<u8>);
-    fn read(r: &mut Reader<'_>) -> Result<Self, Malformed>;
+    fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed>;
 }
 
-impl Answer for () {
+impl CommandReply for () {
     fn put(&self, _: &mut Vec<u8>) {}
 
-    fn read(_: &mut Reader<'_>) -> Result<Self, Malformed> {
+    fn read(_: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         Ok(())
     }
 }
 
 /// A number of groups, or the result of an HA election.
-impl Answer for u64 {
+impl CommandReply for u64 {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, *self);
     }
 
-    fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         r.varint("number")
     }
 }
 
 /// Decodes a command, applies it and returns the encoded reply.
-type Apply = fn(&mut State, u64, &mut Reader<'_>) -> Result<Vec<u8>, Malformed>;
+type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed>;
 
 /// All commands by number.
-const COMMANDS: [(u8, Apply); 12] = [
+const COMMANDS: [(u8, ApplyCommand); 12] = [
     (SetFiles::KIND, SetFiles::apply),
     (SetGroup::KIND, SetGroup::apply),
     (DeleteGroups::KIND, DeleteGroups::apply),
-    (Beat::KIND, Beat::apply),
-    (StrikeOff::KIND, StrikeOff::apply),
+    (RecordPulse::KIND, RecordPulse::apply),
+    (EvictNode::KIND, EvictNode::apply),
     (Decide::KIND, Decide::apply),
-    (Skip::KIND, Skip::apply),
-    (Report::KIND, Report::apply),
+    (SkipSlots::KIND, SkipSlots::apply),
+    (RecordDelivery::KIND, RecordDelivery::apply),
     (AdoptGroup::KIND, AdoptGroup::apply),
-    (Part::KIND, Part::apply),
+    (DecisionPart::KIND, DecisionPart::apply),
     (DecideParts::KIND, DecideParts::apply),
-    (Hear::KIND, Hear::apply),
+    (ObserveReplica::KIND, ObserveReplica::apply),
 ];
 
 /// Whether this release can apply an entry.
@@ -100,27 +100,28 @@ pub fn is_known(entry: &[u8]) -> bool {
 
 /// Applies an entry. Returns `None` if the entry needs a later release.
 pub(super) fn apply(state: &mut State, index: u64, entry: &[u8]) -> Option<Bytes> {
-    let mut r = Reader::new(entry);
+    let mut r = ByteReader::new(entry);
     let known = is_known(entry).then(|| Some((r.byte("version").ok()?, r.byte("command").ok()?))).flatten()?;
     let (_, apply) = COMMANDS.iter().find(|(kind, _)| *kind == known.1)?;
     state.applied = index;
-    let answer = apply(state, index, &mut r).unwrap_or_else(|e| reply::<()>(Err(Refusal::Invalid(e.to_string()))));
+    let answer =
+        apply(state, index, &mut r).unwrap_or_else(|e| reply::<()>(Err(CommandRejection::Invalid(e.to_string()))));
     Some(answer.into())
 }
 
-pub(super) fn reply<A: Answer>(outcome: Result<A, Refusal>) -> Vec<u8> {
+pub(super) fn reply<A: CommandReply>(outcome: Result<A, CommandRejection>) -> Vec<u8> {
     let mut out = Vec::new();
     match outcome {
         Ok(answer) => {
             out.push(0);
             answer.put(&mut out);
         }
-        Err(Refusal::Gone) => out.push(1),
-        Err(Refusal::Stale) => out.push(2),
-        Err(Refusal::Ahead) => out.push(3),
-        Err(Refusal::Invalid(why)) => {
+        Err(CommandRejection::Gone) => out.push(1),
+        Err(CommandRejection::Stale) => out.push(2),
+        Err(CommandRejection::Ahead) => out.push(3),
+        Err(CommandRejection::Invalid(reason)) => {
             out.push(4);
-            put_str(&mut out, &why);
+            put_str(&mut out, &reason);
         }
     }
     out
@@ -137,7 +138,7 @@ pub struct SetFiles {
 }
 
 impl Command for SetFiles {
-    type Answer = ();
+    type CommandReply = ();
     const KIND: u8 = 1;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -152,10 +153,10 @@ impl Command for SetFiles {
 }
 
 impl SetFiles {
-    fn apply(state: &mut State, index: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let digest = u128::from(r.u64("digest")?) | u128::from(r.u64("digest")?) << 64;
-        let group = |r: &mut Reader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
+        let group = |r: &mut ByteReader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
         let groups = (0..r.count("groups")?).map(|_| group(r)).collect::<Result<_, Malformed>>()?;
         state.files.insert(node, digest);
         state.define(index, |key| key.origin == Origin::File, groups);
@@ -171,7 +172,7 @@ pub struct SetGroup {
 }
 
 impl Command for SetGroup {
-    type Answer = ();
+    type CommandReply = ();
     const KIND: u8 = 2;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -181,7 +182,7 @@ impl Command for SetGroup {
 }
 
 impl SetGroup {
-    fn apply(state: &mut State, index: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         Ok(reply(Ok(())))
@@ -194,7 +195,7 @@ impl SetGroup {
 pub struct AdoptGroup(pub SetGroup);
 
 impl Command for AdoptGroup {
-    type Answer = ();
+    type CommandReply = ();
     const KIND: u8 = 9;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -203,7 +204,7 @@ impl Command for AdoptGroup {
 }
 
 impl AdoptGroup {
-    fn apply(state: &mut State, index: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
         let alerts = state.alerts_elsewhere(&key, &definition);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
@@ -223,7 +224,7 @@ pub struct DeleteGroups {
 }
 
 impl Command for DeleteGroups {
-    type Answer = u64;
+    type CommandReply = u64;
     const KIND: u8 = 3;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -236,51 +237,51 @@ impl Command for DeleteGroups {
 }
 
 impl DeleteGroups {
-    fn apply(state: &mut State, index: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let tenant = r.str("tenant")?;
         let mut optional = || (r.varint("flag")? == 1).then(|| r.str("name")).transpose();
         let (namespace, name): (Option<&str>, Option<&str>) = (optional()?, optional()?);
-        let is_meant = |key: &GroupKey| {
+        let is_selected = |key: &GroupKey| {
             key.origin == Origin::Api
                 && key.tenant.as_str() == tenant
                 && namespace.is_none_or(|namespace| key.namespace == namespace)
                 && name.is_none_or(|name| key.name == name)
         };
         let before = state.groups.len();
-        state.define(index, is_meant, Vec::new());
+        state.define(index, is_selected, Vec::new());
         Ok(reply(Ok((before - state.groups.len()) as u64)))
     }
 }
 
 /// Records a pulse, which shows that a node is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Beat {
+pub struct RecordPulse {
     pub node: NodeId,
     /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
     /// The node's estimate of cluster time.
     pub now_ms: i64,
     /// The time since which all shards have been available to the node.
-    pub whole_since_ms: i64,
+    pub available_since_ms: i64,
 }
 
-impl Command for Beat {
-    type Answer = ();
+impl Command for RecordPulse {
+    type CommandReply = ();
     const KIND: u8 = 4;
 
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.node.0);
         put_zigzag(out, self.wall_ms);
         put_zigzag(out, self.now_ms);
-        put_zigzag(out, self.whole_since_ms);
+        put_zigzag(out, self.available_since_ms);
     }
 }
 
-impl Beat {
-    fn apply(state: &mut State, index: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+impl RecordPulse {
+    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
-        let (wall_ms, now_ms, whole_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
-        let pulse = Pulse { entry: index, wall_ms, now_ms, whole_since_ms };
+        let (wall_ms, now_ms, available_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
+        let pulse = Pulse { entry: index, wall_ms, now_ms, available_since_ms };
         state.nodes.insert(node, pulse);
         Ok(reply(Ok(())))
     }
@@ -288,26 +289,26 @@ impl Beat {
 
 /// Removes a node from the possible owners, unless it has sent another pulse since `last_pulse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StrikeOff {
+pub struct EvictNode {
     pub node: NodeId,
     /// Log index of the node's last pulse.
-    pub last: u64,
+    pub last_pulse: u64,
 }
 
-impl Command for StrikeOff {
-    type Answer = ();
+impl Command for EvictNode {
+    type CommandReply = ();
     const KIND: u8 = 5;
 
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.node.0);
-        put_varint(out, self.last);
+        put_varint(out, self.last_pulse);
     }
 }
 
-impl StrikeOff {
-    fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (node, last) = (NodeId(r.varint("node")?), r.varint("entry")?);
-        if state.nodes.get(&node).is_some_and(|pulse| pulse.entry == last) {
+impl EvictNode {
+    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let (node, last_pulse) = (NodeId(r.varint("node")?), r.varint("entry")?);
+        if state.nodes.get(&node).is_some_and(|pulse| pulse.entry == last_pulse) {
             state.nodes.remove(&node);
         }
         Ok(reply(Ok(())))
@@ -316,15 +317,15 @@ impl StrikeOff {
 
 /// The group state that a decision was computed from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Base {
+pub struct DecisionBase {
     pub key: GroupKey,
     /// Version of the group's definition.
     pub version: u64,
     /// Position of the previous decision.
-    pub position: Option<Position>,
+    pub position: Option<StepPosition>,
 }
 
-impl Base {
+impl DecisionBase {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         self.key.put(out);
         put_varint(out, self.version);
@@ -332,24 +333,24 @@ impl Base {
         put_varint(out, u64::from(self.position.map_or(0, |position| position.step)));
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let (key, version, slot, step) = (GroupKey::read(r)?, r.varint("version")?, read_time(r)?, r.varint("step")?);
-        Ok(Self { key, version, position: slot.map(|slot| Position { slot, step: step as u32 }) })
+        Ok(Self { key, version, position: slot.map(|slot| StepPosition { slot, step: step as u32 }) })
     }
 }
 
 /// The results of a step.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Decide {
-    pub(super) base: Base,
-    pub(super) at: Position,
+    pub(super) base: DecisionBase,
+    pub(super) at: StepPosition,
     /// The new states of the step's rules, delta-encoded against the base state.
     pub(super) rules: Vec<u8>,
 }
 
 impl Decide {
     /// Encodes the results of a step. `base` must identify `group`.
-    pub fn new(base: Base, group: &RuleGroup, at: Position, rules: &[RuleState]) -> Self {
+    pub fn new(base: DecisionBase, group: &RuleGroup, at: StepPosition, rules: &[RuleState]) -> Self {
         let mut out = Vec::new();
         let before = &group.rules[group.definition.step(at.step)];
         before.iter().zip(rules).for_each(|(before, rule)| put_rule(&mut out, before, rule));
@@ -361,14 +362,20 @@ impl Decide {
         self.rules.len()
     }
 
-    fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (base, at) = (Base::read(r)?, Position { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
-        Self::take(state, &base, at, r)
+    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let (base, at) =
+            (DecisionBase::read(r)?, StepPosition { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
+        Self::apply_results(state, &base, at, r)
     }
 
     /// Applies the results in the rest of `r`, unless the group has changed since `base`.
-    pub(super) fn take(state: &mut State, base: &Base, at: Position, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let group = match state.deciding(&base.key, base.version, base.position) {
+    pub(super) fn apply_results(
+        state: &mut State,
+        base: &DecisionBase,
+        at: StepPosition,
+        r: &mut ByteReader<'_>,
+    ) -> Result<Vec<u8>, Malformed> {
+        let group = match state.group_for_decision(&base.key, base.version, base.position) {
             Ok(group) => group,
             Err(refusal) => return Ok(reply::<()>(Err(refusal))),
         };
@@ -379,7 +386,7 @@ impl Decide {
 }
 
 impl Command for Decide {
-    type Answer = ();
+    type CommandReply = ();
     const KIND: u8 = 6;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -392,14 +399,14 @@ impl Command for Decide {
 
 /// Skips slots of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Skip {
-    pub base: Base,
+pub struct SkipSlots {
+    pub base: DecisionBase,
     /// The last slot to skip.
     pub to: i64,
 }
 
-impl Command for Skip {
-    type Answer = ();
+impl Command for SkipSlots {
+    type CommandReply = ();
     const KIND: u8 = 7;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -408,34 +415,34 @@ impl Command for Skip {
     }
 }
 
-impl Skip {
-    fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (base, to) = (Base::read(r)?, r.zigzag("slot")?);
-        let checked = state.deciding(&base.key, base.version, base.position).map(drop);
-        Ok(reply(checked.and_then(|()| state.jump(&base.key, to))))
+impl SkipSlots {
+    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let (base, to) = (DecisionBase::read(r)?, r.zigzag("slot")?);
+        let checked = state.group_for_decision(&base.key, base.version, base.position).map(drop);
+        Ok(reply(checked.and_then(|()| state.skip_slots(&base.key, to))))
     }
 }
 
 /// Records a notification attempt in a group's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
+pub struct RecordDelivery {
     pub key: GroupKey,
-    pub told: Told,
+    pub delivery: Delivery,
 }
 
-impl Command for Report {
-    type Answer = ();
+impl Command for RecordDelivery {
+    type CommandReply = ();
     const KIND: u8 = 8;
 
     fn put(&self, out: &mut Vec<u8>) {
         self.key.put(out);
-        self.told.put(out);
+        self.delivery.put(out);
     }
 }
 
-impl Report {
-    fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (key, told) = (GroupKey::read(r)?, Told::read(r)?);
-        Ok(reply(state.report(&key, told)))
+impl RecordDelivery {
+    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let (key, delivery) = (GroupKey::read(r)?, Delivery::read(r)?);
+        Ok(reply(state.record_delivery(&key, delivery)))
     }
 }

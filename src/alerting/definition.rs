@@ -9,13 +9,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::codec::{put_bool, put_texts, read_bool, read_texts};
-use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use super::codec::{put_bool, put_string_map, read_bool, read_string_map};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::TenantId;
 use crate::promql::ParseOptions;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::{AlertRule, Group, Rule, RuleKind};
-use crate::rules::schedule::{Grid, steps};
+use crate::rules::schedule::{SlotGrid, steps};
 
 /// Where a group comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,20 +52,20 @@ pub struct Definition {
 
 /// Configured defaults for groups that set no interval or query offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Defaults {
+pub struct GroupDefaults {
     pub interval_ms: i64,
     pub query_offset_ms: i64,
 }
 
 impl GroupKey {
     /// The group's evaluation times. A group from a rule file has the same grid as in Prometheus.
-    pub fn grid(&self, definition: &Definition) -> Grid {
+    pub fn grid(&self, definition: &Definition) -> SlotGrid {
         match (definition.group.is_aligned, self.origin) {
-            (true, _) => Grid::aligned(definition.interval_ms),
-            (false, Origin::File) => Grid::of(&self.namespace, &self.name, definition.interval_ms),
+            (true, _) => SlotGrid::aligned(definition.interval_ms),
+            (false, Origin::File) => SlotGrid::of(&self.namespace, &self.name, definition.interval_ms),
             (false, Origin::Api) => {
                 let file = format!("{}/{}", self.tenant, self.namespace);
-                Grid::of(&file, &self.name, definition.interval_ms)
+                SlotGrid::of(&file, &self.name, definition.interval_ms)
             }
         }
     }
@@ -85,7 +85,7 @@ impl GroupKey {
         put_str(out, &self.name);
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let origin = match r.byte("origin")? {
             0 => Origin::File,
@@ -98,11 +98,12 @@ impl GroupKey {
 
 impl Definition {
     /// Resolves defaults and steps. An error names the rule that cannot be evaluated.
-    pub fn new(group: Group, defaults: Defaults, options: ParseOptions) -> Result<Self, String> {
-        if let Some(why) = group.source_tenants.iter().find_map(|tenant| TenantId::new(tenant).err()) {
-            return Err(format!("group {}: source_tenants: {why}", group.name));
+    pub fn new(group: Group, defaults: GroupDefaults, options: ParseOptions) -> Result<Self, String> {
+        if let Some(error) = group.source_tenants.iter().find_map(|tenant| TenantId::new(tenant).err()) {
+            return Err(format!("group {}: source_tenants: {error}", group.name));
         }
-        let ends = steps(&CompiledRule::of(&group, options)?).into_iter().map(|step| step.end as u32).collect();
+        let ends =
+            steps(&CompiledRule::compile_group(&group, options)?).into_iter().map(|step| step.end as u32).collect();
         Ok(Self {
             interval_ms: group.interval_ms.unwrap_or(defaults.interval_ms),
             query_offset_ms: group.query_offset_ms.unwrap_or(defaults.query_offset_ms),
@@ -140,7 +141,7 @@ impl Definition {
         put_optional(out, group.interval_ms);
         put_optional(out, group.query_offset_ms);
         put_zigzag(out, group.limit);
-        put_texts(out, &group.labels);
+        put_string_map(out, &group.labels);
         put_varint(out, group.source_tenants.len() as u64);
         group.source_tenants.iter().for_each(|tenant| put_str(out, tenant));
         put_bool(out, group.is_aligned);
@@ -152,13 +153,13 @@ impl Definition {
         self.steps.iter().for_each(|end| put_varint(out, u64::from(*end)));
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let group = Group {
             name: r.str("group")?.to_owned(),
             interval_ms: read_optional(r)?,
             query_offset_ms: read_optional(r)?,
             limit: r.zigzag("limit")?,
-            labels: read_texts(r)?,
+            labels: read_string_map(r)?,
             source_tenants: (0..r.count("tenants")?)
                 .map(|_| r.str("tenant").map(str::to_owned))
                 .collect::<Result<_, _>>()?,
@@ -168,8 +169,8 @@ impl Definition {
         let (interval_ms, query_offset_ms) = (r.zigzag("interval")?, r.zigzag("query offset")?);
         let steps: Vec<u32> =
             (0..r.count("steps")?).map(|_| Ok(r.varint("step")? as u32)).collect::<Result<_, Malformed>>()?;
-        let is_whole = steps.last().copied().unwrap_or(0) as usize == group.rules.len();
-        if interval_ms <= 0 || !is_whole || !steps.is_sorted_by(|a, b| a < b) {
+        let covers_all_rules = steps.last().copied().unwrap_or(0) as usize == group.rules.len();
+        if interval_ms <= 0 || !covers_all_rules || !steps.is_sorted_by(|a, b| a < b) {
             return Err(r.malformed("definition"));
         }
         Ok(Self { group, interval_ms, query_offset_ms, steps })
@@ -181,7 +182,7 @@ fn put_optional(out: &mut Vec<u8>, n: Option<i64>) {
     n.into_iter().for_each(|n| put_zigzag(out, n));
 }
 
-fn read_optional(r: &mut Reader<'_>) -> Result<Option<i64>, Malformed> {
+fn read_optional(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed> {
     read_bool(r)?.then(|| r.zigzag("duration")).transpose()
 }
 
@@ -196,25 +197,25 @@ fn put_rule(out: &mut Vec<u8>, rule: &Rule) {
             put_str(out, &alert.name);
             put_zigzag(out, alert.hold_ms);
             put_zigzag(out, alert.keep_firing_ms);
-            put_texts(out, &alert.annotations);
+            put_string_map(out, &alert.annotations);
         }
     }
     put_str(out, &rule.expr);
-    put_texts(out, &rule.labels);
+    put_string_map(out, &rule.labels);
 }
 
-fn read_rule(r: &mut Reader<'_>) -> Result<Rule, Malformed> {
+fn read_rule(r: &mut ByteReader<'_>) -> Result<Rule, Malformed> {
     let kind = match r.byte("rule")? {
         0 => RuleKind::Record(r.str("name")?.to_owned()),
         1 => RuleKind::Alert(AlertRule {
             name: r.str("name")?.to_owned(),
             hold_ms: r.zigzag("duration")?,
             keep_firing_ms: r.zigzag("duration")?,
-            annotations: read_texts(r)?,
+            annotations: read_string_map(r)?,
         }),
         _ => return Err(r.malformed("rule")),
     };
-    Ok(Rule { kind, expr: r.str("query")?.to_owned(), labels: read_texts(r)? })
+    Ok(Rule { kind, expr: r.str("query")?.to_owned(), labels: read_string_map(r)? })
 }
 
 /// Merges the labels of a rule over those of its group.

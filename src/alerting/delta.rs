@@ -9,29 +9,29 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::codec::{put_bool, put_labels, put_sample, read_bool, read_labels, read_sample};
 use super::state::{Alert, RuleState};
-use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertTimes;
 
 /// The label sets of the base state, in an order that encoder and decoder share.
-struct Places<'a> {
-    known: Vec<&'a Labels>,
+struct LabelDictionary<'a> {
+    label_sets: Vec<&'a Labels>,
     at: HashMap<&'a Labels, usize>,
     /// The index after the last one referenced, which is usually referenced next.
     next: usize,
 }
 
-impl<'a> Places<'a> {
-    fn of(known: impl Iterator<Item = &'a Labels>) -> Self {
-        let known: Vec<&Labels> = known.collect();
-        Self { at: HashMap::new(), known, next: 0 }
+impl<'a> LabelDictionary<'a> {
+    fn new(label_sets: impl Iterator<Item = &'a Labels>) -> Self {
+        let label_sets: Vec<&Labels> = label_sets.collect();
+        Self { at: HashMap::new(), label_sets, next: 0 }
     }
 
     /// Also builds the reverse index that encoding needs.
-    fn indexed(known: impl Iterator<Item = &'a Labels>) -> Self {
-        let mut places = Self::of(known);
-        places.at = places.known.iter().enumerate().map(|(at, labels)| (*labels, at)).collect();
-        places
+    fn indexed(label_sets: impl Iterator<Item = &'a Labels>) -> Self {
+        let mut dictionary = Self::new(label_sets);
+        dictionary.at = dictionary.label_sets.iter().enumerate().map(|(at, labels)| (*labels, at)).collect();
+        dictionary
     }
 
     /// Writes 0 followed by the labels if they are new, otherwise 1 + the zigzag distance from `next`.
@@ -45,11 +45,11 @@ impl<'a> Places<'a> {
         self.next = at + 1;
     }
 
-    fn read(&mut self, r: &mut Reader<'_>) -> Result<Labels, Malformed> {
+    fn read(&mut self, r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
         let Some(code) = r.varint("place")?.checked_sub(1) else { return read_labels(r) };
         let distance = (code >> 1) as i64 ^ -((code & 1) as i64);
         let at = usize::try_from((self.next as i64).wrapping_add(distance)).map_err(|_| r.malformed("place"))?;
-        let labels = *self.known.get(at).ok_or_else(|| r.malformed("place"))?;
+        let labels = *self.label_sets.get(at).ok_or_else(|| r.malformed("place"))?;
         self.next = at + 1;
         Ok(labels.clone())
     }
@@ -58,22 +58,22 @@ impl<'a> Places<'a> {
 /// Appends `rule` as a delta against `before`.
 pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) {
     put_time(out, rule.evaluated_at);
-    put_varint(out, rule.took_us);
+    put_varint(out, rule.duration_us);
     put_bool(out, rule.error.is_some());
     rule.error.iter().for_each(|error| put_str(out, error));
     put_time(out, rule.written_t);
-    let mut places = Places::indexed(before.series.iter().map(|(labels, _)| labels));
+    let mut dictionary = LabelDictionary::indexed(before.series.iter().map(|(labels, _)| labels));
     put_varint(out, rule.series.len() as u64);
     for (labels, value) in &rule.series {
-        places.put(out, labels);
+        dictionary.put(out, labels);
         put_sample(out, value);
     }
     put_varint(out, rule.ended.len() as u64);
-    rule.ended.iter().for_each(|labels| places.put(out, labels));
-    let mut places = Places::indexed(before.alerts.keys());
+    rule.ended.iter().for_each(|labels| dictionary.put(out, labels));
+    let mut dictionary = LabelDictionary::indexed(before.alerts.keys());
     put_varint(out, rule.alerts.len() as u64);
     for (labels, alert) in &rule.alerts {
-        places.put(out, labels);
+        dictionary.put(out, labels);
         let old = before.alerts.get(labels);
         let [times, result] =
             [old.map(|old| old.times) != Some(alert.times), old.map(|old| &old.result) != Some(&alert.result)];
@@ -89,18 +89,19 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
 }
 
 /// Decodes the output of [`put_rule`], given the same `before`.
-pub(super) fn read_rule(r: &mut Reader<'_>, before: &RuleState) -> Result<RuleState, Malformed> {
+pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<RuleState, Malformed> {
     let (evaluated_at, took_us) = (read_time(r)?, r.varint("microseconds")?);
     let error = read_bool(r)?.then(|| r.str("error").map(str::to_owned)).transpose()?;
     let written_t = read_time(r)?;
-    let mut places = Places::of(before.series.iter().map(|(labels, _)| labels));
-    let series =
-        (0..r.count("series")?).map(|_| Ok((places.read(r)?, read_sample(r)?))).collect::<Result<_, Malformed>>()?;
-    let ended = (0..r.count("series")?).map(|_| places.read(r)).collect::<Result<_, _>>()?;
-    let mut places = Places::of(before.alerts.keys());
+    let mut dictionary = LabelDictionary::new(before.series.iter().map(|(labels, _)| labels));
+    let series = (0..r.count("series")?)
+        .map(|_| Ok((dictionary.read(r)?, read_sample(r)?)))
+        .collect::<Result<_, Malformed>>()?;
+    let ended = (0..r.count("series")?).map(|_| dictionary.read(r)).collect::<Result<_, _>>()?;
+    let mut dictionary = LabelDictionary::new(before.alerts.keys());
     let mut alerts = BTreeMap::new();
     for _ in 0..r.count("alerts")? {
-        let labels = places.read(r)?;
+        let labels = dictionary.read(r)?;
         let (old, changed) = (before.alerts.get(&labels), r.byte("changes")?);
         let missing = || r.malformed("alert");
         let times = if changed & 1 == 0 { old.ok_or_else(missing)?.times } else { read_times(r)? };
@@ -108,7 +109,7 @@ pub(super) fn read_rule(r: &mut Reader<'_>, before: &RuleState) -> Result<RuleSt
         let result = if changed & 2 == 0 { old.ok_or_else(missing)?.result.clone() } else { read_labels(r)? };
         alerts.insert(labels, Alert { times, result, value: read_sample(r)? });
     }
-    Ok(RuleState { evaluated_at, took_us, error, written_t, series, alerts, ended })
+    Ok(RuleState { evaluated_at, duration_us: took_us, error, written_t, series, alerts, ended })
 }
 
 /// Appends an optional timestamp.
@@ -117,7 +118,7 @@ pub(super) fn put_time(out: &mut Vec<u8>, t: Option<i64>) {
     t.into_iter().for_each(|t| put_zigzag(out, t));
 }
 
-pub(super) fn read_time(r: &mut Reader<'_>) -> Result<Option<i64>, Malformed> {
+pub(super) fn read_time(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed> {
     read_bool(r)?.then(|| r.zigzag("time")).transpose()
 }
 
@@ -126,7 +127,7 @@ fn put_times(out: &mut Vec<u8>, times: &AlertTimes) {
     [times.fired_at, times.kept_since, times.resolved_at].into_iter().for_each(|t| put_time(out, t));
 }
 
-fn read_times(r: &mut Reader<'_>) -> Result<AlertTimes, Malformed> {
+fn read_times(r: &mut ByteReader<'_>) -> Result<AlertTimes, Malformed> {
     Ok(AlertTimes {
         active_at: r.zigzag("time")?,
         fired_at: read_time(r)?,

@@ -13,73 +13,73 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
-use super::answers::TemplateAnswers;
+use super::answers::TemplateQueryCache;
 use super::definition::{Definition, GroupKey};
-use super::state::{Alert, Position, RuleGroup, RuleState};
+use super::state::{Alert, RuleGroup, RuleState, StepPosition};
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Labels, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::batch::Timed;
+use crate::query::batch::TimedResult;
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest};
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
-use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, Surroundings};
-use crate::rules::result::{Element, answer_of, elements};
-use crate::rules::template::{Answer, Answers, Needs};
+use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
+use crate::rules::result::{RuleSample, rule_samples, to_template_result};
+use crate::rules::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResults};
 
 /// Maximum number of a step's query batches that run concurrently.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_BATCHES: usize = 4;
 /// Time budget of a batch, estimated from the previous durations of its queries.
-const BATCH_US: u64 = 20_000;
+const BATCH_BUDGET_US: u64 = 20_000;
 /// The budget for adding a query whose selectors the batch already reads: reading dominated its previous duration.
-const SHARED_US: u64 = 1_000_000;
+const SHARED_BUDGET_US: u64 = 1_000_000;
 
 /// Runs the queries of rules.
-pub trait Ask: Send + Sync {
-    fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
+pub trait RuleQuerier: Send + Sync {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
 
     /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
-    fn batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<Timed>>>;
+    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
 }
 
-impl Ask for Queries {
-    fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+impl RuleQuerier for Queries {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
         async { Ok(self.run(request).await?.result.value) }.boxed()
     }
 
-    fn batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<Timed>>> {
-        self.run_batch(batch).boxed()
+    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
+        self.run_batch(query_batch).boxed()
     }
 }
 
 pub struct Evaluator {
-    pub ask: Arc<dyn Ask>,
-    pub around: Surroundings,
+    pub querier: Arc<dyn RuleQuerier>,
+    pub template_env: TemplateEnv,
     /// Measures evaluation durations.
     pub clock: Arc<dyn Clock>,
-    pub answers: TemplateAnswers,
+    pub template_results: TemplateQueryCache,
 }
 
 /// One rule's evaluation at one slot.
-struct Turn<'a> {
+struct RuleEvaluation<'a> {
     tenant: &'a TenantId,
     group: &'a RuleGroup,
     number: usize,
     rule: &'a CompiledRule,
     slot: i64,
     /// The query result, if the query ran in a batch.
-    answer: Option<Timed>,
+    batch_result: Option<TimedResult>,
 }
 
-impl Turn<'_> {
+impl RuleEvaluation<'_> {
     /// Treats all active alerts as present. A pending alert that the query did not return makes no progress towards
     /// `for`, because its condition is unconfirmed.
-    fn hold_unseen(&self, times: &mut Alerts, there: &mut BTreeSet<Labels>) {
-        let last = self.group.rules[self.number].evaluated_at.max(self.group.jump.map(|jump| jump.to));
+    fn hold_unseen(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
+        let last = self.group.rules[self.number].evaluated_at.max(self.group.gap.map(|jump| jump.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
-            if there.insert(labels.clone()) && alert.state() == AlertState::Pending {
+            if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
                 alert.active_at += self.slot - last.unwrap_or(self.slot);
             }
         }
@@ -93,12 +93,13 @@ impl Evaluator {
         key: &GroupKey,
         group: &RuleGroup,
         rules: &[CompiledRule],
-        at: Position,
+        at: StepPosition,
     ) -> Result<Vec<RuleState>, Error> {
         let evaluate = |batch| self.batch(&key.tenant, group, rules, at.slot, batch).boxed();
         let batches: Vec<BoxFuture<'_, _>> =
             batches(group.definition.step(at.step), rules, &group.rules).into_iter().map(evaluate).collect();
-        let evaluated: Vec<Vec<RuleState>> = stream::iter(batches).buffered(AT_ONCE).try_collect().await?;
+        let evaluated: Vec<Vec<RuleState>> =
+            stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).try_collect().await?;
         let mut states: Vec<RuleState> = evaluated.into_iter().flatten().collect();
         end_series(group, rules, at, &mut states);
         Ok(states)
@@ -113,43 +114,53 @@ impl Evaluator {
         slot: i64,
         batch: Range<usize>,
     ) -> Result<Vec<RuleState>, Error> {
-        let answers = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
+        let template_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
             let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
             let at = slot - group.definition.query_offset_ms;
-            self.ask
-                .batch(QueryBatch { tenant: tenant.clone(), sources: group.definition.sources(), at, queries })
+            self.querier
+                .query_batch(QueryBatch { tenant: tenant.clone(), sources: group.definition.sources(), at, queries })
                 .await
         } else {
             vec![None]
         };
         let mut states = Vec::with_capacity(batch.len());
-        for (number, answer) in batch.zip(answers) {
-            states.push(self.rule(Turn { tenant, group, number, rule: &rules[number], slot, answer }).await?);
+        for (number, template_result) in batch.zip(template_results) {
+            states.push(
+                self.rule(RuleEvaluation {
+                    tenant,
+                    group,
+                    number,
+                    rule: &rules[number],
+                    slot,
+                    batch_result: template_result,
+                })
+                .await?,
+            );
         }
         Ok(states)
     }
 
-    async fn rule(&self, mut turn: Turn<'_>) -> Result<RuleState, Error> {
-        let (began, t) = (self.clock.monotonic(), turn.slot - turn.group.definition.query_offset_ms);
-        let before = &turn.group.rules[turn.number];
-        let (results, asked) = match turn.answer.take() {
-            Some(answered) => answered,
+    async fn rule(&self, mut eval: RuleEvaluation<'_>) -> Result<RuleState, Error> {
+        let (began, t) = (self.clock.monotonic(), eval.slot - eval.group.definition.query_offset_ms);
+        let before = &eval.group.rules[eval.number];
+        let (results, query_time) = match eval.batch_result.take() {
+            Some(timed) => timed,
             None => {
-                let text = &turn.group.definition.group.rules[turn.number].expr;
-                (self.query(turn.tenant, &turn.group.definition, text, t).await?, Duration::ZERO)
+                let text = &eval.group.definition.group.rules[eval.number].expr;
+                (self.query(eval.tenant, &eval.group.definition, text, t).await?, Duration::ZERO)
             }
         };
-        let outcome = match (results.and_then(elements), &turn.rule.alert) {
-            (Err(why), _) => Err(why),
-            (Ok(results), None) => turn.rule.record(results).map(|series| {
+        let outcome = match (results.and_then(rule_samples), &eval.rule.alert) {
+            (Err(reason), _) => Err(reason),
+            (Ok(results), None) => eval.rule.record(results).map(|series| {
                 let mut series: Vec<_> = series.into_iter().map(|one| (one.labels, one.value)).collect();
                 series.sort_by(|a, b| a.0.cmp(&b.0));
                 (series, BTreeMap::new())
             }),
-            (Ok(results), Some(alert)) => self.alerts(&turn, alert, results).await?.map(|alerts| (Vec::new(), alerts)),
+            (Ok(results), Some(alert)) => self.alerts(&eval, alert, results).await?.map(|alerts| (Vec::new(), alerts)),
         };
-        let took_us = (asked + self.clock.monotonic().saturating_sub(began)).as_micros() as u64;
-        let evaluated = RuleState { evaluated_at: Some(turn.slot), took_us, ..RuleState::default() };
+        let duration_us = (query_time + self.clock.monotonic().saturating_sub(began)).as_micros() as u64;
+        let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
         Ok(match outcome {
             // Sample timestamps must increase, so some slots produce none after the query offset grows.
             Ok((_, alerts)) if before.written_t >= Some(t) => {
@@ -157,14 +168,14 @@ impl Evaluator {
             }
             Ok((series, alerts)) => RuleState { series, alerts, written_t: Some(t), ..evaluated },
             // Keep the rule's series: a failed evaluation does not show that they ended.
-            Err(why) => {
-                let is_limit = why.starts_with("exceeded limit") && turn.rule.alert.is_some();
-                let mut alerts = turn.group.alerts_before(turn.number).into_owned();
+            Err(reason) => {
+                let is_limit = reason.starts_with("exceeded limit") && eval.rule.alert.is_some();
+                let mut alerts = eval.group.alerts_before(eval.number).into_owned();
                 if is_limit {
-                    end_all(&mut alerts, turn.slot);
+                    resolve_all(&mut alerts, eval.slot);
                 }
                 let (written_t, series) = (before.written_t, before.series.clone());
-                RuleState { error: Some(why), alerts, written_t, series, ..evaluated }
+                RuleState { error: Some(reason), alerts, written_t, series, ..evaluated }
             }
         })
     }
@@ -172,24 +183,25 @@ impl Evaluator {
     /// Computes the new alerts of a rule from its query results.
     async fn alerts(
         &self,
-        turn: &Turn<'_>,
+        eval: &RuleEvaluation<'_>,
         alert: &CompiledAlert,
-        results: Vec<Element>,
+        results: Vec<RuleSample>,
     ) -> Result<Result<BTreeMap<Labels, Alert>, String>, Error> {
-        let present = match self.present(turn, alert, &results).await? {
+        let present = match self.present(eval, alert, &results).await? {
             Ok(present) => present,
-            Err(why) => return Ok(Err(why)),
+            Err(reason) => return Ok(Err(reason)),
         };
-        let before = turn.group.alerts_before(turn.number);
+        let before = eval.group.alerts_before(eval.number);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
-        let mut there: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
-        if turn.group.is_blind(turn.slot) {
-            turn.hold_unseen(&mut times, &mut there);
+        let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
+        if eval.group.may_miss_samples(eval.slot) {
+            eval.hold_unseen(&mut times, &mut present_labels);
         }
-        if let Err(why) = advance(&mut times, &there, turn.slot, alert.timing) {
-            return Ok(Err(why));
+        if let Err(reason) = advance(&mut times, &present_labels, eval.slot, alert.timing) {
+            return Ok(Err(reason));
         }
-        let mut found: BTreeMap<Labels, Element> = present.into_iter().map(|alert| alert.labels).zip(results).collect();
+        let mut found: BTreeMap<Labels, RuleSample> =
+            present.into_iter().map(|alert| alert.labels).zip(results).collect();
         let state = |(labels, times): (Labels, _)| {
             let (result, value) = match (found.remove(&labels), before.get(&labels)) {
                 (Some(found), _) => (found.labels, found.value),
@@ -205,35 +217,42 @@ impl Evaluator {
     /// Builds an alert from each result by expanding the rule's templates.
     async fn present(
         &self,
-        turn: &Turn<'_>,
+        eval: &RuleEvaluation<'_>,
         alert: &CompiledAlert,
-        results: &[Element],
+        results: &[RuleSample],
     ) -> Result<Result<Vec<PresentAlert>, String>, Error> {
-        let mut answers = Answers::new();
+        let mut template_results = TemplateQueryResults::new();
         loop {
-            match alert.present(&turn.rule.name, results, turn.slot, &self.around, &answers) {
+            match alert.present(&eval.rule.name, results, eval.slot, &self.template_env, &template_results) {
                 Ok(present) => return Ok(present),
-                Err(Needs(query)) => {
-                    let answer = self.answer(turn.tenant, &turn.group.definition, &query, turn.slot).await?;
-                    answers.insert(query, answer);
+                Err(NeedsQuery(query)) => {
+                    let template_result =
+                        self.template_result(eval.tenant, &eval.group.definition, &query, eval.slot).await?;
+                    template_results.insert(query, template_result);
                 }
             }
         }
     }
 
     /// Runs a template query. As in Prometheus, it runs at the slot and ignores the rule's query offset.
-    async fn answer(&self, tenant: &TenantId, definition: &Definition, query: &str, t: i64) -> Result<Answer, Error> {
+    async fn template_result(
+        &self,
+        tenant: &TenantId,
+        definition: &Definition,
+        query: &str,
+        t: i64,
+    ) -> Result<TemplateQueryResult, Error> {
         let mut sources = definition.sources();
         if sources.is_empty() {
             sources.push(tenant.clone());
         }
-        let question = (t, sources, query.to_owned());
-        if let Some(known) = self.answers.get(&question) {
-            return Ok(known);
+        let cache_key = (t, sources, query.to_owned());
+        if let Some(cached) = self.template_results.get(&cache_key) {
+            return Ok(cached);
         }
-        let answer = self.query(tenant, definition, query, t).await?.and_then(answer_of);
-        self.answers.keep(question, &answer);
-        Ok(answer)
+        let template_result = self.query(tenant, definition, query, t).await?.and_then(to_template_result);
+        self.template_results.insert(cache_key, &template_result);
+        Ok(template_result)
     }
 
     /// Expands an alert's labels and annotations at a slot or, if it is absent there, at the last slot it was present.
@@ -246,16 +265,16 @@ impl Evaluator {
     ) -> Result<PresentAlert, Error> {
         let none = || Error::new(Kind::Internal, "BUG: a recording rule has an alert");
         let compiled = rule.alert.as_ref().ok_or_else(none)?;
-        let result = [Element { labels: alert.result.clone(), value: alert.value.clone() }];
+        let result = [RuleSample { labels: alert.result.clone(), value: alert.value.clone() }];
         let slot = last_present(&alert.times, compiled.timing, slot, definition.interval_ms);
-        let mut answers = Answers::new();
+        let mut template_results = TemplateQueryResults::new();
         loop {
-            match compiled.present(&rule.name, &result, slot, &self.around, &answers) {
+            match compiled.present(&rule.name, &result, slot, &self.template_env, &template_results) {
                 Ok(Ok(mut present)) => return present.pop().ok_or_else(none),
-                Ok(Err(why)) => return Err(Error::new(Kind::Internal, why)),
-                Err(Needs(query)) => {
-                    let answer = self.answer(tenant, definition, &query, slot).await?;
-                    answers.insert(query, answer);
+                Ok(Err(reason)) => return Err(Error::new(Kind::Internal, reason)),
+                Err(NeedsQuery(query)) => {
+                    let template_result = self.template_result(tenant, definition, &query, slot).await?;
+                    template_results.insert(query, template_result);
                 }
             }
         }
@@ -271,7 +290,7 @@ impl Evaluator {
     ) -> Result<Result<QueryValue, String>, Error> {
         let (tenant, sources, text) = (tenant.clone(), definition.sources(), text.to_owned());
         let request = QueryRequest::of_rule(tenant, sources, text, Times::Instant(t));
-        match self.ask.one(request).await {
+        match self.querier.query_one(request).await {
             Ok(value) => Ok(Ok(value)),
             // A retry would time out too, and block the group for ever.
             Err(e @ QueryError::Eval(EvalError::TimedOut)) => Ok(Err(e.to_string())),
@@ -285,7 +304,7 @@ impl Evaluator {
 
 /// Resolves firing alerts and drops pending ones, for a rule that exceeds its limit. Prometheus instead stops sending
 /// them, and Alertmanager resolves them after a few minutes.
-fn end_all(alerts: &mut BTreeMap<Labels, Alert>, slot: i64) {
+fn resolve_all(alerts: &mut BTreeMap<Labels, Alert>, slot: i64) {
     let mut times: Alerts = alerts.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
     // `advance` cannot fail without a limit.
     let _ = advance(&mut times, &BTreeSet::new(), slot, AlertTiming { hold_ms: 0, keep_firing_ms: 0, limit: 0 });
@@ -306,7 +325,7 @@ fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms:
 /// Rules whose queries run together.
 struct RuleBatch {
     rules: Range<usize>,
-    took_us: u64,
+    duration_us: u64,
     reads: HashSet<u64>,
 }
 
@@ -315,17 +334,18 @@ struct RuleBatch {
 fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Range<usize>> {
     let mut batches: Vec<RuleBatch> = Vec::new();
     for number in step {
-        let (reads, state) = (&rules[number].reads, &states[number]);
-        let took_us = state.evaluated_at.map_or(SHARED_US, |_| state.took_us);
+        let (reads, state) = (&rules[number].selector_hashes, &states[number]);
+        let duration_us = state.evaluated_at.map_or(SHARED_BUDGET_US, |_| state.duration_us);
         if let Some(last) = batches.last_mut() {
-            let most = if reads.iter().all(|one| last.reads.contains(one)) { SHARED_US } else { BATCH_US };
-            if last.took_us.saturating_add(took_us) < most {
-                (last.rules.end, last.took_us) = (number + 1, last.took_us + took_us);
+            let budget_us =
+                if reads.iter().all(|one| last.reads.contains(one)) { SHARED_BUDGET_US } else { BATCH_BUDGET_US };
+            if last.duration_us.saturating_add(duration_us) < budget_us {
+                (last.rules.end, last.duration_us) = (number + 1, last.duration_us + duration_us);
                 last.reads.extend(reads);
                 continue;
             }
         }
-        batches.push(RuleBatch { rules: number..number + 1, took_us, reads: reads.iter().copied().collect() });
+        batches.push(RuleBatch { rules: number..number + 1, duration_us, reads: reads.iter().copied().collect() });
     }
     batches.into_iter().map(|batch| batch.rules).collect()
 }
@@ -342,27 +362,27 @@ fn series_of(group: &RuleGroup, number: usize, rule: &CompiledRule, state: &Rule
 }
 
 /// Fills in `ended` with the series that no rule of the step produces any more.
-fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: Position, states: &mut [RuleState]) {
+fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, states: &mut [RuleState]) {
     let range = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);
-    let mut given: HashSet<Labels> = HashSet::new();
+    let mut produced: HashSet<Labels> = HashSet::new();
     for (number, state) in range.clone().zip(&*states) {
-        given.extend(series_of(group, number, &rules[number], state));
+        produced.extend(series_of(group, number, &rules[number], state));
     }
-    let mut leaving = if at.step == 0 { group.leaving.clone() } else { Vec::new() };
+    let mut removed_series = if at.step == 0 { group.removed_series.clone() } else { Vec::new() };
     for (number, state) in range.zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none()) {
         let before = group.samples_of(number).into_iter().map(|(labels, _)| labels);
         // If two rules produced a series, only the first marks it stale.
-        state.ended = before.chain(leaving.drain(..)).filter(|labels| given.insert(labels.clone())).collect();
+        state.ended = before.chain(removed_series.drain(..)).filter(|labels| produced.insert(labels.clone())).collect();
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alerting::definition::{Defaults, Origin};
-    use crate::alerting::log::Log;
-    use crate::alerting::state::Jump;
+    use crate::alerting::definition::{GroupDefaults, Origin};
+    use crate::alerting::log::AlertLog;
+    use crate::alerting::state::SlotGap;
     use crate::env::SystemClock;
     use crate::promql::ParseOptions;
     use crate::promql::exec::column::Sample;
@@ -371,7 +391,7 @@ mod tests {
     use crate::rules::template::Strings;
 
     #[test]
-    fn texts_are_of_when_an_alert_was_last_present() {
+    fn templates_use_the_last_slot_at_which_an_alert_was_present() {
         let at = |keep_firing_ms: i64, kept_since: Option<i64>, resolved_at: Option<i64>| {
             let timing = AlertTiming { hold_ms: 0, keep_firing_ms, limit: 0 };
             let times = AlertTimes { active_at: 100_000, fired_at: Some(100_000), kept_since, resolved_at };
@@ -393,26 +413,26 @@ mod tests {
         };
         let named = |name| Labels::from_pairs([("a", name)]);
         let mut alerts = BTreeMap::from([(named("fires"), alert(Some(2000))), (named("pending"), alert(None))]);
-        end_all(&mut alerts, 3000);
+        resolve_all(&mut alerts, 3000);
         assert_eq!(alerts.keys().collect::<Vec<_>>(), [&named("fires")]);
         let times = alerts[&named("fires")].times;
         assert_eq!((times.state(), times.resolved_at), (AlertState::Inactive, Some(3000)));
     }
 
     /// Returns one series for every query if `true`, otherwise an empty result.
-    struct Found(bool);
+    struct StubQuerier(bool);
 
-    impl Ask for Found {
-        fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+    impl RuleQuerier for StubQuerier {
+        fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
             let (Times::Instant(t), labels) = (request.times, Labels::from_pairs([("i", "a")])) else {
                 panic!("expected an instant query")
             };
-            let one = InstantSample { labels, t, sample: Sample::Float(1.0) };
-            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(one).into_iter().collect()))).boxed()
+            let query_one = InstantSample { labels, t, sample: Sample::Float(1.0) };
+            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(query_one).into_iter().collect()))).boxed()
         }
 
-        fn batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<Timed>>> {
-            std::future::ready(batch.queries.iter().map(|_| None).collect()).boxed()
+        fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
+            std::future::ready(query_batch.queries.iter().map(|_| None).collect()).boxed()
         }
     }
 
@@ -420,18 +440,18 @@ mod tests {
     async fn states_of(minutes: &str) -> String {
         let text = "{name: g, interval: 1m, rules: [{alert: A, expr: up == 0, for: 10m}]}";
         let group = read_group(text, FileOptions::default()).unwrap();
-        let rules = CompiledRule::of(&group, ParseOptions::default()).unwrap();
-        let defaults = Defaults { interval_ms: 60_000, query_offset_ms: 0 };
+        let rules = CompiledRule::compile_group(&group, ParseOptions::default()).unwrap();
+        let defaults = GroupDefaults { interval_ms: 60_000, query_offset_ms: 0 };
         let definition = Arc::new(Definition::new(group, defaults, ParseOptions::default()).unwrap());
         let mut group = RuleGroup {
             definition,
             version: 1,
             position: None,
-            jump: None,
+            gap: None,
             missed: 0,
             rules: vec![RuleState::default()],
-            leaving: Vec::new(),
-            log: Log::default(),
+            removed_series: Vec::new(),
+            log: AlertLog::default(),
         };
         let key = GroupKey {
             tenant: TenantId::new("t").unwrap(),
@@ -439,24 +459,25 @@ mod tests {
             namespace: "f".into(),
             name: "g".into(),
         };
-        let around = Surroundings { external_labels: Strings::default(), external_url: None, shown_url: "".into() };
+        let template_env =
+            TemplateEnv { external_labels: Strings::default(), external_url: None, external_url_variable: "".into() };
         let mut states = String::new();
         for (minute, mark) in (1..).zip(minutes.chars()) {
             let (slot, last) = (minute * 60_000, group.position.map_or(0, |position| position.slot));
             if mark == '_' {
-                let from = group.jump.filter(|jump| jump.to == last).map_or(last, |jump| jump.from);
-                group.jump = Some(Jump { from, to: slot });
-                group.position = Some(Position { slot, step: 0 });
+                let from = group.gap.filter(|jump| jump.to == last).map_or(last, |jump| jump.from);
+                group.gap = Some(SlotGap { from, to: slot });
+                group.position = Some(StepPosition { slot, step: 0 });
                 continue;
             }
             let evaluator = Evaluator {
-                ask: Arc::new(Found(mark == '+')),
-                around: around.clone(),
+                querier: Arc::new(StubQuerier(mark == '+')),
+                template_env: template_env.clone(),
                 clock: Arc::new(SystemClock::default()),
-                answers: TemplateAnswers::default(),
+                template_results: TemplateQueryCache::default(),
             };
-            let at = Position { slot, step: 0 };
-            group = group.decided(at, evaluator.step(&key, &group, &rules, at).await.unwrap());
+            let at = StepPosition { slot, step: 0 };
+            group = group.with_decision(at, evaluator.step(&key, &group, &rules, at).await.unwrap());
             states.push(match group.rules[0].alerts.values().next().map(|alert| alert.times.state()) {
                 None => '.',
                 Some(AlertState::Inactive) => 'i',
@@ -468,7 +489,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slots_that_were_left_out_do_not_make_an_alert_older() {
+    async fn skipped_slots_do_not_count_towards_the_for_duration() {
         assert_eq!(states_of("++++++++++++").await, "ppppppppppFF");
         assert_eq!(states_of("+++++____________________+++++++").await, "ppppppppppFF");
         assert_eq!(states_of("+++___+++++++++").await, "ppppppppppFF");
@@ -478,17 +499,17 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_asked_together_that_are_short_or_read_the_same() {
-        let (short, long) = (BATCH_US / 4, 3 * BATCH_US);
+    fn queries_are_batched_if_fast_or_sharing_selectors() {
+        let (short, long) = (BATCH_BUDGET_US / 4, 3 * BATCH_BUDGET_US);
         // Each rule is a query and its previous duration.
         let all = |rules: &[(&str, u64)]| {
             let rule = |(n, (expr, ..)): (usize, &(&str, u64))| format!("{{record: r{n}, expr: '{expr}'}}");
             let text = rules.iter().enumerate().map(rule).collect::<Vec<_>>().join(", ");
             let group = read_group(&format!("{{name: g, rules: [{text}]}}"), FileOptions::default()).unwrap();
-            let compiled = CompiledRule::of(&group, ParseOptions::default()).unwrap();
-            let state = |(_, took_us): &(&str, u64)| RuleState {
+            let compiled = CompiledRule::compile_group(&group, ParseOptions::default()).unwrap();
+            let state = |(_, duration_us): &(&str, u64)| RuleState {
                 evaluated_at: Some(1),
-                took_us: *took_us,
+                duration_us: *duration_us,
                 ..RuleState::default()
             };
             let states: Vec<RuleState> = rules.iter().map(state).collect();
@@ -498,7 +519,7 @@ mod tests {
         assert_eq!(all(&[("a", short), ("b", short), ("c", short), ("d", short)]), [3, 1]);
         assert_eq!(all(&[("a", short), ("b", long), ("c", short)]), [1, 1, 1]);
         assert_eq!(all(&[("a", long), ("sum(a)", long), ("a[5m]", long)]), [2, 1]);
-        assert_eq!(all(&[("a", SHARED_US), ("sum(a)", long), ("max(a)", short)]), [1, 2]);
+        assert_eq!(all(&[("a", SHARED_BUDGET_US), ("sum(a)", long), ("max(a)", short)]), [1, 2]);
         assert!(batches(0..0, &[], &[]).is_empty());
     }
 }

@@ -9,15 +9,15 @@ use std::collections::VecDeque;
 
 use super::codec::{put_labels, read_labels};
 use super::state::RuleState;
-use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
 
 /// How many events a group keeps.
-const KEPT: usize = 256;
+const MAX_EVENTS: usize = 256;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Event {
+pub enum AlertEvent {
     /// An alert changed state.
     Changed {
         /// The slot, in milliseconds.
@@ -27,12 +27,12 @@ pub enum Event {
         state: AlertState,
     },
     /// Alerts were sent to an Alertmanager, successfully or not.
-    Told(Told),
+    Delivery(Delivery),
 }
 
 /// An attempt to send alerts to an Alertmanager.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct Delivery {
     /// Time of the attempt, in milliseconds.
     pub at: i64,
     /// The Alertmanager's URL.
@@ -43,7 +43,7 @@ pub struct Told {
     pub error: Option<String>,
 }
 
-impl Told {
+impl Delivery {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_zigzag(out, self.at);
         put_str(out, &self.alertmanager);
@@ -51,7 +51,7 @@ impl Told {
         put_str(out, self.error.as_deref().unwrap_or_default());
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let (at, alertmanager) = (r.zigzag("time")?, r.str("address")?.to_owned());
         let (alerts, error) = (r.varint("alerts")?, r.str("error")?);
         Ok(Self { at, alertmanager, alerts, error: (!error.is_empty()).then(|| error.to_owned()) })
@@ -60,33 +60,33 @@ impl Told {
 
 /// The events of a group.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Log(VecDeque<Event>);
+pub struct AlertLog(VecDeque<AlertEvent>);
 
-impl Log {
+impl AlertLog {
     /// Iterates over the events, oldest first.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Event> {
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &AlertEvent> {
         self.0.iter()
     }
 
-    pub(super) fn push(&mut self, event: Event) {
-        if self.0.len() >= KEPT {
+    pub(super) fn push(&mut self, event: AlertEvent) {
+        if self.0.len() >= MAX_EVENTS {
             self.0.pop_front();
         }
         self.0.push_back(event);
     }
 
     /// Records the state changes of a rule's alerts at slot `at`.
-    pub(super) fn compare(&mut self, at: i64, before: &RuleState, after: &RuleState) {
+    pub(super) fn record_changes(&mut self, at: i64, before: &RuleState, after: &RuleState) {
         for (labels, alert) in &after.alerts {
             let (was, state) = (before.alerts.get(labels).map(|alert| alert.times.state()), alert.times.state());
             if was.unwrap_or(AlertState::Inactive) != state {
-                self.push(Event::Changed { at, labels: labels.clone(), state });
+                self.push(AlertEvent::Changed { at, labels: labels.clone(), state });
             }
         }
         let is_gone = |(labels, _): &(&Labels, _)| !after.alerts.contains_key(*labels);
         for (labels, alert) in before.alerts.iter().filter(is_gone) {
             if alert.times.state() != AlertState::Inactive {
-                self.push(Event::Changed { at, labels: labels.clone(), state: AlertState::Inactive });
+                self.push(AlertEvent::Changed { at, labels: labels.clone(), state: AlertState::Inactive });
             }
         }
     }
@@ -95,7 +95,7 @@ impl Log {
         put_varint(out, self.0.len() as u64);
         for event in &self.0 {
             match event {
-                Event::Changed { at, labels, state } => {
+                AlertEvent::Changed { at, labels, state } => {
                     out.push(match state {
                         AlertState::Inactive => 0,
                         AlertState::Pending => 1,
@@ -104,24 +104,24 @@ impl Log {
                     put_zigzag(out, *at);
                     put_labels(out, labels);
                 }
-                Event::Told(told) => {
+                AlertEvent::Delivery(delivery) => {
                     out.push(3);
-                    told.put(out);
+                    delivery.put(out);
                 }
             }
         }
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let event = |r: &mut Reader<'_>| {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+        let event = |r: &mut ByteReader<'_>| {
             let state = match r.byte("event")? {
                 0 => AlertState::Inactive,
                 1 => AlertState::Pending,
                 2 => AlertState::Firing,
-                3 => return Ok(Event::Told(Told::read(r)?)),
+                3 => return Ok(AlertEvent::Delivery(Delivery::read(r)?)),
                 _ => return Err(r.malformed("event")),
             };
-            Ok(Event::Changed { at: r.zigzag("time")?, labels: read_labels(r)?, state })
+            Ok(AlertEvent::Changed { at: r.zigzag("time")?, labels: read_labels(r)?, state })
         };
         (0..r.count("events")?).map(|_| event(r)).collect::<Result<_, _>>().map(Self)
     }

@@ -17,11 +17,11 @@ use super::codec::{put_labels, read_labels};
 use super::command;
 use super::definition::{Definition, GroupKey};
 use super::delta::{put_rule, put_time, read_rule, read_time};
-use super::elections::Elected;
-use super::log::Log;
-use super::parts::Parts;
-use super::state::{Jump, Position, Pulse, RuleGroup, RuleState, State};
-use crate::ingest::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use super::elections::ElectedReplica;
+use super::log::AlertLog;
+use super::parts::PendingParts;
+use super::state::{Pulse, RuleGroup, RuleState, SlotGap, State, StepPosition};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
@@ -38,19 +38,19 @@ pub type Observer = Box<dyn Fn(&State) + Send + Sync>;
 
 /// The state of this node's replica; clones share it.
 #[derive(Clone)]
-pub struct Shared {
+pub struct AlertingStateHandle {
     state: Arc<RwLock<State>>,
     applied: watch::Sender<u64>,
     observer: Arc<OnceLock<Observer>>,
 }
 
-impl Default for Shared {
+impl Default for AlertingStateHandle {
     fn default() -> Self {
         Self { state: Arc::default(), applied: watch::Sender::new(0), observer: Arc::default() }
     }
 }
 
-impl Shared {
+impl AlertingStateHandle {
     /// Locks the state for reading. Hold the guard only briefly.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         self.state.read()
@@ -92,11 +92,11 @@ impl Shared {
 }
 
 /// The replicated state behind [`StateMachine`].
-pub struct Machine(Shared);
+pub struct Machine(AlertingStateHandle);
 
 impl Machine {
     /// An empty state, published as `shared`.
-    pub fn new(shared: Shared) -> Self {
+    pub fn new(shared: AlertingStateHandle) -> Self {
         shared.clear();
         Self(shared)
     }
@@ -104,17 +104,17 @@ impl Machine {
 
 impl StateMachine for Machine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        let answer = command::apply(&mut self.0.state.write(), index, entry);
-        let Some(answer) = answer else {
+        let reply = command::apply(&mut self.0.state.write(), index, entry);
+        let Some(reply) = reply else {
             panic!("entry {index} of the alerting group is from a later release: start this node with that release")
         };
         self.0.publish(index);
-        answer
+        reply
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
         let state = self.0.read().clone();
-        Ok(Box::new(move |out| encode(&state).try_for_each(|piece| out.write_all(&piece))))
+        Ok(Box::new(move |out| encode(&state).try_for_each(|chunk| out.write_all(&chunk))))
     }
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
@@ -144,7 +144,7 @@ pub fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
         out
     });
     let elections = (version >= VERSION_WITH_ELECTIONS).then(|| encode_elections(state));
-    iter::once(encode_head(state)).chain(groups).chain(count).chain(parts).chain(elections)
+    iter::once(encode_header(state)).chain(groups).chain(count).chain(parts).chain(elections)
 }
 
 /// The oldest format version that can represent `state`, so that older nodes can still read it.
@@ -162,12 +162,12 @@ fn encode_elections(state: &State) -> Vec<u8> {
     for ((tenant, cluster), one) in &state.elected {
         [tenant.as_str(), cluster, &one.replica].iter().for_each(|text| put_str(&mut out, text));
         put_zigzag(&mut out, one.since_ms);
-        put_zigzag(&mut out, one.heard_ms);
+        put_zigzag(&mut out, one.seen_ms);
     }
     out
 }
 
-fn encode_head(state: &State) -> Vec<u8> {
+fn encode_header(state: &State) -> Vec<u8> {
     let mut out = vec![version_of(state)];
     put_varint(&mut out, state.applied);
     put_varint(&mut out, state.nodes.len() as u64);
@@ -176,7 +176,7 @@ fn encode_head(state: &State) -> Vec<u8> {
         put_varint(&mut out, pulse.entry);
         put_zigzag(&mut out, pulse.wall_ms);
         put_zigzag(&mut out, pulse.now_ms);
-        put_zigzag(&mut out, pulse.whole_since_ms);
+        put_zigzag(&mut out, pulse.available_since_ms);
     }
     put_varint(&mut out, state.files.len() as u64);
     for (node, digest) in &state.files {
@@ -194,18 +194,18 @@ fn encode_group(key: &GroupKey, group: &RuleGroup) -> Vec<u8> {
     put_varint(&mut out, group.version);
     put_time(&mut out, group.position.map(|position| position.slot));
     put_varint(&mut out, u64::from(group.position.map_or(0, |position| position.step)));
-    put_time(&mut out, group.jump.map(|jump| jump.from));
-    put_time(&mut out, group.jump.map(|jump| jump.to));
+    put_time(&mut out, group.gap.map(|gap| gap.from));
+    put_time(&mut out, group.gap.map(|gap| gap.to));
     put_varint(&mut out, group.missed);
-    put_varint(&mut out, group.leaving.len() as u64);
-    group.leaving.iter().for_each(|labels| put_labels(&mut out, labels));
+    put_varint(&mut out, group.removed_series.len() as u64);
+    group.removed_series.iter().for_each(|labels| put_labels(&mut out, labels));
     group.log.put(&mut out);
     group.rules.iter().for_each(|rule| put_rule(&mut out, &RuleState::default(), rule));
     out
 }
 
 fn decode(bytes: &[u8]) -> Result<State, Malformed> {
-    let mut r = Reader::new(bytes);
+    let mut r = ByteReader::new(bytes);
     let version = r.byte("version")?;
     if !(VERSION..=VERSION_WITH_ELECTIONS).contains(&version) {
         return Err(r.malformed("version"));
@@ -214,8 +214,8 @@ fn decode(bytes: &[u8]) -> Result<State, Malformed> {
     for _ in 0..r.count("nodes")? {
         let node = NodeId(r.varint("node")?);
         let entry = r.varint("entry")?;
-        let (wall_ms, now_ms, whole_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
-        let pulse = Pulse { entry, wall_ms, now_ms, whole_since_ms };
+        let (wall_ms, now_ms, available_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
+        let pulse = Pulse { entry, wall_ms, now_ms, available_since_ms };
         state.nodes.insert(node, pulse);
     }
     for _ in 0..r.count("files")? {
@@ -228,29 +228,29 @@ fn decode(bytes: &[u8]) -> Result<State, Malformed> {
     }
     if version >= VERSION_WITH_PARTS {
         for _ in 0..r.count("decisions")? {
-            state.parts.insert(GroupKey::read(&mut r)?, Parts::read(&mut r)?);
+            state.parts.insert(GroupKey::read(&mut r)?, PendingParts::read(&mut r)?);
         }
     }
     if version >= VERSION_WITH_ELECTIONS {
         for _ in 0..r.count("clusters")? {
             let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
             let (cluster, replica) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
-            let (since_ms, heard_ms) = (r.zigzag("time")?, r.zigzag("time")?);
-            state.elected.insert((tenant, cluster), Elected { replica, since_ms, heard_ms });
+            let (since_ms, seen_ms) = (r.zigzag("time")?, r.zigzag("time")?);
+            state.elected.insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms });
         }
     }
     if r.is_empty() { Ok(state) } else { Err(r.malformed("end")) }
 }
 
-fn decode_group(r: &mut Reader<'_>) -> Result<(GroupKey, RuleGroup), Malformed> {
+fn decode_group(r: &mut ByteReader<'_>) -> Result<(GroupKey, RuleGroup), Malformed> {
     let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
     let (version, slot, step) = (r.varint("version")?, read_time(r)?, r.varint("step")? as u32);
-    let jump = read_time(r)?.zip(read_time(r)?).map(|(from, to)| Jump { from, to });
+    let gap = read_time(r)?.zip(read_time(r)?).map(|(from, to)| SlotGap { from, to });
     let missed = r.varint("slots")?;
-    let leaving = (0..r.count("series")?).map(|_| read_labels(r)).collect::<Result<_, _>>()?;
-    let log = Log::read(r)?;
+    let removed_series = (0..r.count("series")?).map(|_| read_labels(r)).collect::<Result<_, _>>()?;
+    let log = AlertLog::read(r)?;
     let rules = definition.group.rules.iter().map(|_| read_rule(r, &RuleState::default())).collect::<Result<_, _>>()?;
-    let position = slot.map(|slot| Position { slot, step });
+    let position = slot.map(|slot| StepPosition { slot, step });
     let definition = Arc::new(definition);
-    Ok((key, RuleGroup { definition, version, position, jump, missed, rules, leaving, log }))
+    Ok((key, RuleGroup { definition, version, position, gap, missed, rules, removed_series, log }))
 }

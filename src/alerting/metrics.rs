@@ -15,40 +15,40 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::definition::GroupKey;
-use super::elections::OfCluster;
-use super::notify::http::Unsent;
-use super::state::{Position, RuleGroup};
+use super::elections::HaReplicaLabels;
+use super::notify::http::DeliveryError;
+use super::state::{RuleGroup, StepPosition};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfGroup {
+struct RuleGroupLabels {
     rule_group: String,
     tenant: String,
 }
 
-impl From<&GroupKey> for OfGroup {
+impl From<&GroupKey> for RuleGroupLabels {
     fn from(key: &GroupKey) -> Self {
         Self { rule_group: key.label(), tenant: key.tenant.as_str().to_owned() }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfAlertmanager {
+struct AlertmanagerLabels {
     alertmanager: String,
 }
 
-type Float = Gauge<f64, AtomicU64>;
+type FloatGauge = Gauge<f64, AtomicU64>;
 
 /// A histogram of durations in seconds.
 #[derive(Debug, Clone)]
-struct Seconds(Histogram);
+struct DurationHistogram(Histogram);
 
-impl Default for Seconds {
+impl Default for DurationHistogram {
     fn default() -> Self {
         Self(Histogram::new(exponential_buckets(0.001, 4.0, 8)))
     }
 }
 
-impl Seconds {
+impl DurationHistogram {
     fn observe_us(&self, us: u64) {
         self.0.observe(us as f64 / 1e6);
     }
@@ -59,26 +59,26 @@ pub struct Metrics {
     pub(super) owned: Gauge,
     written: Counter,
     refused: Counter,
-    evaluations: Family<OfGroup, Counter>,
-    failures: Family<OfGroup, Counter>,
-    iterations: Family<OfGroup, Counter>,
-    missed: Family<OfGroup, Counter>,
-    interval: Family<OfGroup, Float>,
-    duration: Family<OfGroup, Float>,
-    last: Family<OfGroup, Float>,
-    evaluation_seconds: Seconds,
-    group_seconds: Seconds,
-    samples: Family<OfGroup, Gauge>,
-    rules: Family<OfGroup, Gauge>,
-    sent: Family<OfAlertmanager, Counter>,
-    errors: Family<OfAlertmanager, Counter>,
-    dropped: Family<OfAlertmanager, Counter>,
-    queued: Family<OfAlertmanager, Gauge>,
+    evaluations: Family<RuleGroupLabels, Counter>,
+    failures: Family<RuleGroupLabels, Counter>,
+    iterations: Family<RuleGroupLabels, Counter>,
+    missed: Family<RuleGroupLabels, Counter>,
+    interval: Family<RuleGroupLabels, FloatGauge>,
+    duration: Family<RuleGroupLabels, FloatGauge>,
+    last: Family<RuleGroupLabels, FloatGauge>,
+    evaluation_seconds: DurationHistogram,
+    group_seconds: DurationHistogram,
+    samples: Family<RuleGroupLabels, Gauge>,
+    rules: Family<RuleGroupLabels, Gauge>,
+    sent: Family<AlertmanagerLabels, Counter>,
+    errors: Family<AlertmanagerLabels, Counter>,
+    dropped: Family<AlertmanagerLabels, Counter>,
+    queued: Family<AlertmanagerLabels, Gauge>,
     pub(super) discovered: Gauge,
-    pub(super) elected: Family<OfCluster, Float>,
+    pub(super) elected: Family<HaReplicaLabels, FloatGauge>,
     /// Whether the last reload succeeded and, below, the time of the last success.
     is_loaded: Gauge,
-    loaded_at: Float,
+    loaded_at: FloatGauge,
 }
 
 impl Metrics {
@@ -94,7 +94,7 @@ impl Metrics {
     }
 
     /// Registers the metrics that have Prometheus names.
-    pub fn register_known(&self, registry: &mut Registry) {
+    pub fn register_prometheus_names(&self, registry: &mut Registry) {
         let m = self;
         let rules = registry.sub_registry_with_prefix("prometheus_rule");
         rules.register("evaluations", "Rule evaluations", m.evaluations.clone());
@@ -120,12 +120,16 @@ impl Metrics {
         );
         rules.register("group_last_evaluation_samples", "Samples produced by the last evaluation", m.samples.clone());
         rules.register("group_rules", "Number of rules in the group", m.rules.clone());
-        let told = registry.sub_registry_with_prefix("prometheus_notifications");
-        told.register("sent", "Alerts sent", m.sent.clone());
-        told.register("errors", "Alerts that failed to send; retried unless dropped", m.errors.clone());
-        told.register("dropped", "Alerts that an Alertmanager refused", m.dropped.clone());
-        told.register("queue_length", "Alerts waiting to be sent", m.queued.clone());
-        told.register("alertmanagers_discovered", "Alertmanagers that alerts are sent to", m.discovered.clone());
+        let notifications = registry.sub_registry_with_prefix("prometheus_notifications");
+        notifications.register("sent", "Alerts sent", m.sent.clone());
+        notifications.register("errors", "Alerts that failed to send; retried unless dropped", m.errors.clone());
+        notifications.register("dropped", "Alerts that an Alertmanager refused", m.dropped.clone());
+        notifications.register("queue_length", "Alerts waiting to be sent", m.queued.clone());
+        notifications.register(
+            "alertmanagers_discovered",
+            "Alertmanagers that alerts are sent to",
+            m.discovered.clone(),
+        );
         let config = registry.sub_registry_with_prefix("prometheus_config_last_reload");
         config.register("successful", "Whether the last reload succeeded", m.is_loaded.clone());
         let help = "Time of the last successful reload";
@@ -138,39 +142,39 @@ impl Metrics {
     }
 
     /// Records the results of a step.
-    pub(super) fn decided(&self, key: &GroupKey, group: &RuleGroup, at: Position) {
-        let of = OfGroup::from(key);
+    pub(super) fn record_decision(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) {
+        let labels = RuleGroupLabels::from(key);
         let (range, definition) = (group.definition.step(at.step), &group.definition);
-        self.evaluations.get_or_create(&of).inc_by(range.len() as u64);
-        group.rules[range.clone()].iter().for_each(|rule| self.evaluation_seconds.observe_us(rule.took_us));
+        self.evaluations.get_or_create(&labels).inc_by(range.len() as u64);
+        group.rules[range.clone()].iter().for_each(|rule| self.evaluation_seconds.observe_us(rule.duration_us));
         let failed = group.rules[range].iter().filter(|rule| rule.error.is_some()).count();
-        self.failures.get_or_create(&of).inc_by(failed as u64);
+        self.failures.get_or_create(&labels).inc_by(failed as u64);
         if at.step < definition.last_step() {
             return;
         }
-        self.iterations.get_or_create(&of).inc();
-        self.missed.get_or_create(&of).inner().store(group.missed, Ordering::Relaxed);
-        self.interval.get_or_create(&of).set(definition.interval_ms as f64 / 1e3);
-        self.last.get_or_create(&of).set(at.slot as f64 / 1e3);
-        self.rules.get_or_create(&of).set(group.rules.len() as i64);
-        let took_us = group.rules.iter().map(|rule| rule.took_us).sum();
-        self.group_seconds.observe_us(took_us);
-        self.duration.get_or_create(&of).set(took_us as f64 / 1e6);
+        self.iterations.get_or_create(&labels).inc();
+        self.missed.get_or_create(&labels).inner().store(group.missed, Ordering::Relaxed);
+        self.interval.get_or_create(&labels).set(definition.interval_ms as f64 / 1e3);
+        self.last.get_or_create(&labels).set(at.slot as f64 / 1e3);
+        self.rules.get_or_create(&labels).set(group.rules.len() as i64);
+        let duration_us = group.rules.iter().map(|rule| rule.duration_us).sum();
+        self.group_seconds.observe_us(duration_us);
+        self.duration.get_or_create(&labels).set(duration_us as f64 / 1e6);
         let samples = (0..group.rules.len()).map(|rule| group.samples_of(rule).len()).sum::<usize>();
-        self.samples.get_or_create(&of).set(samples as i64);
+        self.samples.get_or_create(&labels).set(samples as i64);
     }
 
     /// Removes the metrics of a group that this node no longer evaluates.
-    pub(super) fn forget(&self, key: &GroupKey) {
-        let of = OfGroup::from(key);
+    pub(super) fn remove_group(&self, key: &GroupKey) {
+        let labels = RuleGroupLabels::from(key);
         for family in [&self.samples, &self.rules] {
-            family.remove(&of);
+            family.remove(&labels);
         }
         for family in [&self.interval, &self.duration, &self.last] {
-            family.remove(&of);
+            family.remove(&labels);
         }
         for family in [&self.evaluations, &self.failures, &self.iterations, &self.missed] {
-            family.remove(&of);
+            family.remove(&labels);
         }
     }
 
@@ -180,7 +184,7 @@ impl Metrics {
     }
 
     /// Records a reload: its time on success, `None` on failure.
-    pub(super) fn reloaded(&self, at_ms: Option<i64>) {
+    pub(super) fn record_reload(&self, at_ms: Option<i64>) {
         self.is_loaded.set(i64::from(at_ms.is_some()));
         if let Some(ms) = at_ms {
             self.loaded_at.set(ms as f64 / 1e3);
@@ -188,20 +192,20 @@ impl Metrics {
     }
 
     /// Records the outcome of a request to an Alertmanager.
-    pub(super) fn sent(&self, alertmanager: &str, alerts: usize, sent: &Result<(), Unsent>) {
-        let of = OfAlertmanager { alertmanager: alertmanager.to_owned() };
+    pub(super) fn sent(&self, alertmanager: &str, alerts: usize, sent: &Result<(), DeliveryError>) {
+        let labels = AlertmanagerLabels { alertmanager: alertmanager.to_owned() };
         let [sent, failed, refused] = match sent {
             Ok(()) => [alerts, 0, 0],
-            Err(Unsent::Failed(_)) => [0, alerts, 0],
-            Err(Unsent::Refused(_)) => [0, alerts, alerts],
+            Err(DeliveryError::Failed(_)) => [0, alerts, 0],
+            Err(DeliveryError::Refused(_)) => [0, alerts, alerts],
         };
         // Create all three series with the first alert: `rate` needs a sample from before the first failure.
         for (family, count) in [(&self.sent, sent), (&self.errors, failed), (&self.dropped, refused)] {
-            family.get_or_create(&of).inc_by(count as u64);
+            family.get_or_create(&labels).inc_by(count as u64);
         }
     }
 
     pub(super) fn queued(&self, alertmanager: &str, alerts: usize) {
-        self.queued.get_or_create(&OfAlertmanager { alertmanager: alertmanager.to_owned() }).set(alerts as i64);
+        self.queued.get_or_create(&AlertmanagerLabels { alertmanager: alertmanager.to_owned() }).set(alerts as i64);
     }
 }

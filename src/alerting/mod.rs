@@ -45,7 +45,7 @@ pub mod writing;
 
 pub use client::Client;
 pub use definition::{Definition, GroupKey, Origin};
-pub use machine::{Machine, Shared};
+pub use machine::{AlertingStateHandle, Machine};
 pub use metrics::Metrics;
 pub use ruler::Ruler;
 pub use state::State;

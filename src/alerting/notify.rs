@@ -31,7 +31,7 @@ use super::client::Client;
 use super::definition::GroupKey;
 use super::evaluation::Evaluator;
 use super::metrics::Metrics;
-use super::relabel::{LabelMap, Rule, relabel};
+use super::relabel::{LabelMap, RelabelRule, relabel};
 use super::state::{Alert, RuleGroup};
 use crate::config::Alerting;
 use crate::env::Clock;
@@ -39,28 +39,28 @@ use crate::model::{Labels, TENANT_LABEL};
 use crate::promql::ParseOptions;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
-use http::Connect;
-use reports::News;
-use target::{Targets, Way};
+use http::TransportFactory;
+use reports::AlertTransitions;
+use target::{AlertmanagerSet, AlertmanagerTargets};
 
 /// Delay before an unchanged alert is sent again.
 const RESEND_MS: i64 = 60_000;
 /// A firing alert's `endsAt` is this far ahead, or `VALIDITY_INTERVALS` evaluation intervals if that is longer. The
 /// margin keeps Alertmanager from resolving alerts during a cluster outage.
-const FORGOTTEN_MS: i64 = 30 * 60_000;
-const FORGOTTEN_AFTER: i64 = 4;
+const VALIDITY_MS: i64 = 30 * 60_000;
+const VALIDITY_INTERVALS: i64 = 4;
 /// How long a withdrawn alert is kept for sending.
-const WITHDRAWN_MS: i64 = 15 * 60_000;
+const WITHDRAWN_RETENTION_MS: i64 = 15 * 60_000;
 /// How often to check for alerts whose resend is overdue.
-const OVERDUE: Duration = Duration::from_secs(5);
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a committed pulse counts as proof that this node is not partitioned.
-const ALIVE: Duration = Duration::from_secs(2);
+const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for Alertmanager discovery in order to send withdrawn alerts.
-const FOUND_WITHIN: Duration = Duration::from_secs(10);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polling interval while waiting for discovery or for the queues to drain.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Identifies an alert of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -71,7 +71,7 @@ struct AlertKey {
 }
 
 /// The latest decided state of a group that this node owns.
-struct Latest {
+struct TrackedGroup {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
     /// The slot at which each alert was last queued.
@@ -80,7 +80,7 @@ struct Latest {
     at: i64,
 }
 
-impl Latest {
+impl TrackedGroup {
     fn new(group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) -> Self {
         let at = group.position.map_or(0, |position| position.slot);
         Self { group: Arc::clone(group), rules: Arc::clone(rules), sent: HashMap::new(), at }
@@ -92,18 +92,18 @@ impl Latest {
 }
 
 /// A withdrawn alert's group, as it was before the rule was removed at time `at`.
-struct Withdrawn {
+struct WithdrawnAlert {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
     at: i64,
 }
 
 /// An alert, its rule group, and the time this node last queued the group's alerts.
-struct Found {
+struct TrackedAlert {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
     alert: Alert,
-    told_at: i64,
+    queued_at: i64,
 }
 
 pub struct Notifier {
@@ -111,12 +111,12 @@ pub struct Notifier {
     evaluator: Arc<Evaluator>,
     external_labels: BTreeMap<String, String>,
     external_url: String,
-    relabel: Vec<Rule>,
-    targets: Targets,
-    latest: Mutex<HashMap<GroupKey, Latest>>,
-    withdrawn: Mutex<HashMap<AlertKey, Withdrawn>>,
+    relabel: Vec<RelabelRule>,
+    targets: AlertmanagerTargets,
+    latest: Mutex<HashMap<GroupKey, TrackedGroup>>,
+    withdrawn: Mutex<HashMap<AlertKey, WithdrawnAlert>>,
     /// When the last committed pulse was proposed.
-    pulsed: Mutex<Option<Duration>>,
+    last_pulse_at: Mutex<Option<Duration>>,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
 }
@@ -129,17 +129,17 @@ impl Notifier {
         (external_labels, external_url): (BTreeMap<String, String>, String),
         evaluator: Arc<Evaluator>,
         metrics: Metrics,
-        connect: Connect<'_>,
+        connect: TransportFactory<'_>,
     ) -> Result<Self, String> {
         Ok(Self {
             client,
             external_labels,
             external_url,
-            relabel: Rule::all(&config.alert_relabel_configs)?,
-            targets: Targets::new(&config.alertmanagers, connect)?,
+            relabel: RelabelRule::compile_all(&config.alert_relabel_configs)?,
+            targets: AlertmanagerTargets::new(&config.alertmanagers, connect)?,
             latest: Mutex::default(),
             withdrawn: Mutex::default(),
-            pulsed: Mutex::default(),
+            last_pulse_at: Mutex::default(),
             clock: Arc::clone(&evaluator.clock),
             evaluator,
             metrics,
@@ -150,7 +150,7 @@ impl Notifier {
     pub async fn run(self: Arc<Self>) {
         let resend = async {
             loop {
-                tokio::time::sleep(OVERDUE).await;
+                tokio::time::sleep(OVERDUE_CHECK_INTERVAL).await;
                 self.send_overdue();
             }
         };
@@ -158,21 +158,21 @@ impl Notifier {
     }
 
     /// Starts tracking a group that this node now owns.
-    pub(super) fn take_over(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
-        self.latest.lock().entry(key.clone()).or_insert_with(|| Latest::new(group, rules));
+    pub(super) fn track(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
+        self.latest.lock().entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
     }
 
     /// Resends the firing alerts of groups that currently cannot be evaluated, so Alertmanager does not resolve them.
     fn send_overdue(&self) {
         let (now, mut due) = (self.clock.now_ms(), Vec::new());
-        self.withdrawn.lock().retain(|_, one| now - one.at <= WITHDRAWN_MS);
-        for (key, known) in self.latest.lock().iter_mut() {
-            let patience = RESEND_MS + 2 * known.group.definition.interval_ms;
-            if now - known.at <= patience {
+        self.withdrawn.lock().retain(|_, one| now - one.at <= WITHDRAWN_RETENTION_MS);
+        for (key, tracked) in self.latest.lock().iter_mut() {
+            let overdue_after_ms = RESEND_MS + 2 * tracked.group.definition.interval_ms;
+            if now - tracked.at <= overdue_after_ms {
                 continue;
             }
-            known.at = now;
-            for (rule, state) in known.group.rules.iter().enumerate() {
+            tracked.at = now;
+            for (rule, state) in tracked.group.rules.iter().enumerate() {
                 let firing = state.alerts.iter().filter(|(_, alert)| alert.times.state() == AlertState::Firing);
                 due.extend(firing.map(|(labels, _)| AlertKey { group: key.clone(), rule, labels: labels.clone() }));
             }
@@ -188,7 +188,7 @@ impl Notifier {
     /// Waits until all queued alerts have been sent.
     pub async fn drained(&self) {
         while !self.is_drained() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -198,37 +198,37 @@ impl Notifier {
     }
 
     /// Records that the pulse proposed at time `proposed` has committed.
-    pub(super) fn lives(&self, proposed: Duration) {
-        let mut pulsed = self.pulsed.lock();
-        *pulsed = (*pulsed).max(Some(proposed));
+    pub(super) fn record_pulse(&self, proposed: Duration) {
+        let mut last_pulse_at = self.last_pulse_at.lock();
+        *last_pulse_at = (*last_pulse_at).max(Some(proposed));
     }
 
     /// When the last committed pulse was proposed.
     pub(super) fn last_pulse(&self) -> Option<Duration> {
-        *self.pulsed.lock()
+        *self.last_pulse_at.lock()
     }
 
     fn is_alive(&self) -> bool {
         let now = self.clock.monotonic();
-        self.last_pulse().is_some_and(|pulsed| now.saturating_sub(pulsed) <= ALIVE)
+        self.last_pulse().is_some_and(|last_pulse_at| now.saturating_sub(last_pulse_at) <= PULSE_VALIDITY)
     }
 
     /// Queues the alerts that are due after a group's newest slot.
-    pub(super) fn note(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
+    pub(super) fn queue_due_alerts(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         let Some(slot) = group.position.map(|position| position.slot) else { return };
-        let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(Latest::pair));
+        let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(TrackedGroup::pair));
         {
             let mut latest = self.latest.lock();
-            let known = latest.entry(key.clone()).or_insert_with(|| Latest::new(group, rules));
-            (known.group, known.rules, known.at) = (Arc::clone(group), Arc::clone(rules), slot);
-            known.sent.retain(|(rule, labels), _| {
+            let tracked = latest.entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
+            (tracked.group, tracked.rules, tracked.at) = (Arc::clone(group), Arc::clone(rules), slot);
+            tracked.sent.retain(|(rule, labels), _| {
                 group.rules.get(*rule).is_some_and(|rule| rule.alerts.contains_key(labels))
             });
             for (rule, state) in group.rules.iter().enumerate() {
                 for (labels, alert) in &state.alerts {
-                    let last = known.sent.get(&(rule, labels.clone())).copied();
+                    let last = tracked.sent.get(&(rule, labels.clone())).copied();
                     if is_due(alert, last, slot) {
-                        known.sent.insert((rule, labels.clone()), slot);
+                        tracked.sent.insert((rule, labels.clone()), slot);
                         due.push(AlertKey { group: key.clone(), rule, labels: labels.clone() });
                     }
                 }
@@ -241,16 +241,16 @@ impl Notifier {
     }
 
     /// Stops tracking a group that has a new owner or was removed. The alerts of a removed group are withdrawn.
-    pub(super) fn forget(&self, key: &GroupKey) {
+    pub(super) fn untrack(&self, key: &GroupKey) {
         let before = self.latest.lock().remove(key);
         if let Some(before) = before.filter(|_| self.client.state.group(key).is_none()) {
             self.withdraw(key, &before.pair());
         }
-        self.metrics.forget(key);
+        self.metrics.remove_group(key);
     }
 
     /// Stops tracking all groups, because this node no longer follows their state.
-    pub(super) fn hand_over(&self) {
+    pub(super) fn untrack_all(&self) {
         self.latest.lock().clear();
     }
 
@@ -270,14 +270,14 @@ impl Notifier {
         // Discovery may still be running just after start-up.
         let found = async {
             while self.alertmanagers()[0].is_empty() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(FOUND_WITHIN, found).await.is_err() {
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, found).await.is_err() {
             return;
         }
         for (key, group) in replaced {
-            if let Ok(rules) = CompiledRule::of(&group.definition.group, parse) {
+            if let Ok(rules) = CompiledRule::compile_group(&group.definition.group, parse) {
                 self.withdraw(key, &(Arc::clone(group), Arc::new(rules)));
             }
         }
@@ -286,7 +286,7 @@ impl Notifier {
     /// Resolves the firing alerts of a replaced group, unless another rule of the tenant still fires them.
     fn withdraw(&self, key: &GroupKey, (group, rules): &(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)) {
         let fires = |alert: &Alert| alert.times.state() == AlertState::Firing;
-        let there: HashSet<Labels> = {
+        let still_firing: HashSet<Labels> = {
             let state = self.client.state.read();
             let of_tenant = state.groups.iter().filter(|(other, _)| other.tenant == key.tenant);
             let alerts = of_tenant.flat_map(|(_, group)| &group.rules).flat_map(|rule| &rule.alerts);
@@ -295,38 +295,38 @@ impl Notifier {
         let (at, mut due) = (self.clock.now_ms(), Vec::new());
         for (rule, state) in group.rules.iter().enumerate() {
             let firing = state.alerts.iter().filter(|(_, alert)| fires(alert));
-            let gone = firing.map(|(labels, _)| labels).filter(|labels| !there.contains(*labels));
+            let gone = firing.map(|(labels, _)| labels).filter(|labels| !still_firing.contains(*labels));
             due.extend(gone.map(|labels| AlertKey { group: key.clone(), rule, labels: labels.clone() }));
         }
-        let withdrawn = || Withdrawn { group: Arc::clone(group), rules: Arc::clone(rules), at };
+        let withdrawn = || WithdrawnAlert { group: Arc::clone(group), rules: Arc::clone(rules), at };
         self.withdrawn.lock().extend(due.iter().map(|key| (key.clone(), withdrawn())));
         self.targets.queue(&due);
     }
 
     /// Whether this node is responsible for sending an alert.
-    fn knows(&self, key: &AlertKey) -> bool {
+    fn is_tracked(&self, key: &AlertKey) -> bool {
         self.find(key).is_some()
     }
 
     /// Looks up a firing or recently resolved alert of an owned group, or a withdrawn alert.
-    fn find(&self, key: &AlertKey) -> Option<Found> {
+    fn find(&self, key: &AlertKey) -> Option<TrackedAlert> {
         let alert = |group: &RuleGroup| group.rules.get(key.rule)?.alerts.get(&key.labels).cloned();
-        let latest = self.latest.lock().get(&key.group).map(|known| (known.pair(), known.at));
-        if let Some(((group, rules), told_at)) = latest
+        let latest = self.latest.lock().get(&key.group).map(|tracked| (tracked.pair(), tracked.at));
+        if let Some(((group, rules), queued_at)) = latest
             && let Some(alert) = alert(&group).filter(has_fired)
         {
-            return Some(Found { group, rules, alert, told_at });
+            return Some(TrackedAlert { group, rules, alert, queued_at });
         }
         let withdrawn = self.withdrawn.lock();
-        let Withdrawn { group, rules, at } = withdrawn.get(key)?;
+        let WithdrawnAlert { group, rules, at } = withdrawn.get(key)?;
         let mut alert = alert(group)?;
         alert.times.resolved_at = Some(*at);
-        Some(Found { group: Arc::clone(group), rules: Arc::clone(rules), alert, told_at: *at })
+        Some(TrackedAlert { group: Arc::clone(group), rules: Arc::clone(rules), alert, queued_at: *at })
     }
 
     /// Builds the Alertmanager payload of an alert. Returns `None` if it is gone or dropped by relabelling.
-    async fn describe(&self, key: &AlertKey, way: &Way) -> Option<(News, Value)> {
-        let Found { group, rules, alert, told_at } = self.find(key)?;
+    async fn describe(&self, key: &AlertKey, set: &AlertmanagerSet) -> Option<(AlertTransitions, Value)> {
+        let TrackedAlert { group, rules, alert, queued_at } = self.find(key)?;
         let rule = rules.get(key.rule)?;
         let (slot, definition) = (group.position?.slot, &group.definition);
         let described = self.evaluator.describe(&key.group.tenant, definition, rule, (&alert, slot)).await;
@@ -343,26 +343,26 @@ impl Notifier {
         }
         // The tenant label is added for relabelling only. An alert that already has it keeps it: rules that read
         // several tenants produce one alert per tenant.
-        let is_own = labels.contains_key(TENANT_LABEL);
+        let has_tenant_label = labels.contains_key(TENANT_LABEL);
         labels.entry(TENANT_LABEL.to_owned()).or_insert_with(|| key.group.tenant.as_str().to_owned());
-        let mut labels = relabel(&way.alert_relabel, relabel(&self.relabel, labels)?)?;
-        if !is_own {
+        let mut labels = relabel(&set.alert_relabel, relabel(&self.relabel, labels)?)?;
+        if !has_tenant_label {
             labels.remove(TENANT_LABEL);
         }
-        let forgotten = told_at + FORGOTTEN_MS.max(FORGOTTEN_AFTER * definition.interval_ms);
+        let valid_until = queued_at + VALIDITY_MS.max(VALIDITY_INTERVALS * definition.interval_ms);
         let expr = percent_encoding::utf8_percent_encode(
             &definition.group.rules[key.rule].expr,
             percent_encoding::NON_ALPHANUMERIC,
         );
-        let news = (alert.times.fired_at, alert.times.resolved_at);
+        let transitions = (alert.times.fired_at, alert.times.resolved_at);
         let body = json!({
             "labels": labels,
             "annotations": annotations,
-            "startsAt": shown_time(alert.times.fired_at.unwrap_or(slot)),
-            "endsAt": shown_time(alert.times.resolved_at.unwrap_or(forgotten)),
+            "startsAt": format_timestamp(alert.times.fired_at.unwrap_or(slot)),
+            "endsAt": format_timestamp(alert.times.resolved_at.unwrap_or(valid_until)),
             "generatorURL": format!("{}/graph?g0.expr={expr}&g0.tab=1", self.external_url),
         });
-        Some((news, body))
+        Some((transitions, body))
     }
 }
 
@@ -380,7 +380,7 @@ fn is_due(alert: &Alert, last: Option<i64>, slot: i64) -> bool {
 }
 
 /// RFC 3339 with milliseconds.
-pub fn shown_time(ms: i64) -> String {
+pub fn format_timestamp(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
 }
 
@@ -391,7 +391,7 @@ mod tests {
     use crate::rules::alert::AlertTimes;
 
     #[test]
-    fn news_are_sent_at_once_and_the_rest_once_a_minute() {
+    fn changes_are_sent_at_once_and_resent_every_minute() {
         let due = |fired: Option<i64>, resolved: Option<i64>, last: Option<i64>, slot: i64| {
             let times = AlertTimes { active_at: 0, fired_at: fired, kept_since: None, resolved_at: resolved };
             is_due(&Alert { times, result: Labels::empty(), value: Sample::Float(1.0) }, last, slot)

@@ -21,13 +21,13 @@ pub struct Owners(Vec<NodeId>);
 impl Owners {
     pub fn of(state: &State) -> Self {
         let now = state.now_ms().unwrap_or(0);
-        let counts = state.nodes.len() >= 3;
-        let is_right = |wall_ms: i64| !counts || (wall_ms - now).abs() <= CLOCK_TOLERANCE_MS;
-        Self(state.nodes.iter().filter(|(_, pulse)| is_right(pulse.wall_ms)).map(|(node, _)| *node).collect())
+        let checks_clocks = state.nodes.len() >= 3;
+        let is_in_sync = |wall_ms: i64| !checks_clocks || (wall_ms - now).abs() <= CLOCK_TOLERANCE_MS;
+        Self(state.nodes.iter().filter(|(_, pulse)| is_in_sync(pulse.wall_ms)).map(|(node, _)| *node).collect())
     }
 
     /// The owner of a group, or `None` if no node is alive.
-    pub fn of_group(&self, key: &GroupKey) -> Option<NodeId> {
+    pub fn owner_of(&self, key: &GroupKey) -> Option<NodeId> {
         let mut name = Vec::new();
         key.put(&mut name);
         let hash = xxh3_64(&name);
@@ -42,19 +42,19 @@ impl Owners {
 }
 
 /// The number of groups and the highest group version. Every change to the definitions alters one of the two.
-type Definitions = (usize, Option<u64>);
+type DefinitionsVersion = (usize, Option<u64>);
 
 /// The groups that this node owns, with the inputs they were computed from.
 #[derive(Default)]
 pub struct Assignment {
     owners: Owners,
-    definitions: Definitions,
-    pub mine: BTreeSet<GroupKey>,
+    definitions: DefinitionsVersion,
+    pub owned_groups: BTreeSet<GroupKey>,
 }
 
 /// The changes found by [`Assignment::update`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reassigned {
+pub struct AssignmentChanges {
     /// Groups were defined, changed or removed.
     pub groups: bool,
     /// Ownership may have changed.
@@ -63,14 +63,14 @@ pub struct Reassigned {
 
 impl Assignment {
     /// Recomputes the assignment if its inputs changed. They rarely do, although the state changes many times a second.
-    pub fn follow(&mut self, state: &State, me: NodeId) -> Reassigned {
+    pub fn update(&mut self, state: &State, me: NodeId) -> AssignmentChanges {
         let (owners, newest) = (Owners::of(state), state.groups.values().map(|group| group.version).max());
         let definitions = (state.groups.len(), newest);
         let groups = definitions != self.definitions;
-        let changed = Reassigned { groups, owners: groups || owners != self.owners };
+        let changed = AssignmentChanges { groups, owners: groups || owners != self.owners };
         self.definitions = definitions;
         if changed.owners {
-            self.mine = state.groups.keys().filter(|key| owners.of_group(key) == Some(me)).cloned().collect();
+            self.owned_groups = state.groups.keys().filter(|key| owners.owner_of(key) == Some(me)).cloned().collect();
             self.owners = owners;
         }
         changed

@@ -8,27 +8,27 @@
 
 use bytes::Bytes;
 
-use super::command::{Base, Command, Decide, reply};
+use super::command::{Command, Decide, DecisionBase, reply};
 use super::definition::GroupKey;
-use super::state::{Position, Refusal, State};
-use crate::ingest::codec::{Malformed, Reader, put_varint, put_zigzag};
+use super::state::{CommandRejection, State, StepPosition};
+use crate::ingest::codec::{ByteReader, Malformed, put_varint, put_zigzag};
 
 /// The parts received so far for a decision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Parts {
+pub struct PendingParts {
     /// Identifies the attempt.
     pub token: u64,
     pub parts: Vec<Bytes>,
 }
 
-impl Parts {
+impl PendingParts {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.token);
         put_varint(out, self.parts.len() as u64);
         self.parts.iter().for_each(|part| put_bytes(out, part));
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let token = r.varint("token")?;
         let parts = (0..r.count("parts")?).map(|_| read_bytes(r)).collect::<Result<_, _>>()?;
         Ok(Self { token, parts })
@@ -40,22 +40,22 @@ fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn read_bytes(r: &mut Reader<'_>) -> Result<Bytes, Malformed> {
+fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
     let length = r.count("bytes")?;
     r.take(length, "part").map(Bytes::copy_from_slice)
 }
 
 /// A part of the results of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
+pub struct DecisionPart {
     key: GroupKey,
     token: u64,
     number: u64,
     bytes: Bytes,
 }
 
-impl Command for Part {
-    type Answer = ();
+impl Command for DecisionPart {
+    type CommandReply = ();
     const KIND: u8 = 10;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -66,24 +66,24 @@ impl Command for Part {
     }
 }
 
-impl Part {
-    pub(super) fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
+impl DecisionPart {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, token, number) = (GroupKey::read(r)?, r.varint("token")?, r.varint("number")?);
         let bytes = read_bytes(r)?;
         if !state.groups.contains_key(&key) {
-            return Ok(reply::<()>(Err(Refusal::Gone)));
+            return Ok(reply::<()>(Err(CommandRejection::Gone)));
         }
-        let known = state.parts.entry(key).or_default();
-        if number == 0 && known.token != token {
-            *known = Parts { token, parts: Vec::new() };
+        let pending = state.parts.entry(key).or_default();
+        if number == 0 && pending.token != token {
+            *pending = PendingParts { token, parts: Vec::new() };
         }
-        let taken = known.parts.len() as u64;
-        if known.token != token || number > taken {
-            return Ok(reply::<()>(Err(Refusal::Stale)));
+        let received = pending.parts.len() as u64;
+        if pending.token != token || number > received {
+            return Ok(reply::<()>(Err(CommandRejection::Stale)));
         }
         // Duplicates are ignored: a part may be proposed again after a lost reply.
-        if number == taken {
-            known.parts.push(bytes);
+        if number == received {
+            pending.parts.push(bytes);
         }
         Ok(reply(Ok(())))
     }
@@ -92,14 +92,14 @@ impl Part {
 /// Like [`Decide`], for results that were sent in parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecideParts {
-    base: Base,
-    at: Position,
+    base: DecisionBase,
+    at: StepPosition,
     token: u64,
     count: u64,
 }
 
 impl Command for DecideParts {
-    type Answer = ();
+    type CommandReply = ();
     const KIND: u8 = 11;
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -112,26 +112,31 @@ impl Command for DecideParts {
 }
 
 impl DecideParts {
-    pub(super) fn apply(state: &mut State, _: u64, r: &mut Reader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (base, at) = (Base::read(r)?, Position { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+        let (base, at) =
+            (DecisionBase::read(r)?, StepPosition { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
         let (token, count) = (r.varint("token")?, r.varint("parts")?);
-        let is_whole = |known: &&Parts| known.token == token && known.parts.len() as u64 == count;
+        let is_complete = |pending: &&PendingParts| pending.token == token && pending.parts.len() as u64 == count;
         // A superseded attempt must not remove the parts of the newer one.
-        let Some(results) = state.parts.get(&base.key).filter(is_whole).map(|known| known.parts.concat()) else {
-            return Ok(reply::<()>(Err(Refusal::Stale)));
+        let Some(results) = state.parts.get(&base.key).filter(is_complete).map(|pending| pending.parts.concat()) else {
+            return Ok(reply::<()>(Err(CommandRejection::Stale)));
         };
         state.parts.remove(&base.key);
-        Decide::take(state, &base, at, &mut Reader::new(&results))
+        Decide::apply_results(state, &base, at, &mut ByteReader::new(&results))
     }
 }
 
 impl Decide {
     /// Splits the results into parts of at most `bytes`, and returns them with the command that commits them.
-    pub fn in_parts(&self, token: u64, bytes: usize) -> (impl Iterator<Item = Part>, DecideParts) {
+    pub fn split(&self, token: u64, bytes: usize) -> (impl Iterator<Item = DecisionPart>, DecideParts) {
         let (base, rules) = (&self.base, &self.rules);
         let decide = DecideParts { base: base.clone(), at: self.at, token, count: rules.chunks(bytes).len() as u64 };
-        let part =
-            move |(number, bytes)| Part { key: base.key.clone(), token, number, bytes: Bytes::copy_from_slice(bytes) };
+        let part = move |(number, bytes)| DecisionPart {
+            key: base.key.clone(),
+            token,
+            number,
+            bytes: Bytes::copy_from_slice(bytes),
+        };
         ((0..).zip(rules.chunks(bytes)).map(part), decide)
     }
 }

@@ -15,7 +15,7 @@ use crate::model::regexp::{Pattern, Replacer, Template};
 pub type LabelMap = BTreeMap<String, String>;
 
 /// A compiled relabelling rule.
-pub struct Rule {
+pub struct RelabelRule {
     config: Relabel,
     pattern: Pattern,
     replacer: Replacer,
@@ -23,17 +23,17 @@ pub struct Rule {
     target: Template,
 }
 
-impl Rule {
+impl RelabelRule {
     /// Compiles the rules. Cannot fail for a validated configuration.
-    pub fn all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
+    pub fn compile_all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
         configs.iter().map(Self::new).collect()
     }
 
     fn new(config: &Relabel) -> Result<Self, String> {
-        let wrong = |e| format!("regex: {e}");
-        let replacer = Replacer::new(&config.regex).map_err(wrong)?;
+        let regex_error = |e| format!("regex: {e}");
+        let replacer = Replacer::new(&config.regex).map_err(regex_error)?;
         Ok(Self {
-            pattern: Pattern::new(&config.regex).map_err(wrong)?,
+            pattern: Pattern::new(&config.regex).map_err(regex_error)?,
             replacement: replacer.template(&config.replacement),
             target: replacer.template(&config.target_label),
             replacer,
@@ -89,7 +89,7 @@ fn set(labels: &mut LabelMap, name: String, value: String) {
 }
 
 /// Applies the rules in order. Returns `None` if the label set is dropped.
-pub fn relabel(rules: &[Rule], mut labels: LabelMap) -> Option<LabelMap> {
+pub fn relabel(rules: &[RelabelRule], mut labels: LabelMap) -> Option<LabelMap> {
     rules.iter().all(|rule| rule.apply(&mut labels)).then_some(labels)
 }
 
@@ -97,10 +97,10 @@ pub fn relabel(rules: &[Rule], mut labels: LabelMap) -> Option<LabelMap> {
 mod tests {
     use super::*;
 
-    fn changed(config: Relabel) -> Option<Vec<(String, String)>> {
+    fn relabelled(config: Relabel) -> Option<Vec<(String, String)>> {
         let labels = [("a", "x"), ("b", "Y"), ("severity_old", "page")];
         let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        relabel(&Rule::all(&[config]).unwrap(), labels).map(|labels| labels.into_iter().collect())
+        relabel(&RelabelRule::compile_all(&[config]).unwrap(), labels).map(|labels| labels.into_iter().collect())
     }
 
     #[test]
@@ -114,20 +114,20 @@ mod tests {
         };
         let get =
             |all: Option<Vec<(String, String)>>, name: &str| all?.into_iter().find(|(n, _)| n == name).map(|(_, v)| v);
-        let joined = changed(of(&["a", "b"], "(.*);(.*)", RelabelAction::Replace));
+        let joined = relabelled(of(&["a", "b"], "(.*);(.*)", RelabelAction::Replace));
         assert_eq!(get(joined, "t").as_deref(), Some("x"));
         assert!(
-            changed(of(&["a"], "y", RelabelAction::Keep)).is_none()
-                && changed(of(&["a"], "x", RelabelAction::Drop)).is_none()
+            relabelled(of(&["a"], "y", RelabelAction::Keep)).is_none()
+                && relabelled(of(&["a"], "x", RelabelAction::Drop)).is_none()
         );
-        assert!(changed(of(&["a"], "x|y", RelabelAction::Keep)).is_some());
-        assert_eq!(get(changed(of(&["b"], ".*", RelabelAction::Lowercase)), "t").as_deref(), Some("y"));
-        assert_eq!(get(changed(of(&[], "(.*)_old", RelabelAction::LabelMap)), "severity").as_deref(), Some("page"));
-        assert_eq!(changed(of(&[], "a|b", RelabelAction::LabelDrop)).unwrap().len(), 1);
-        assert_eq!(changed(of(&[], "a|b", RelabelAction::LabelKeep)).unwrap().len(), 2);
+        assert!(relabelled(of(&["a"], "x|y", RelabelAction::Keep)).is_some());
+        assert_eq!(get(relabelled(of(&["b"], ".*", RelabelAction::Lowercase)), "t").as_deref(), Some("y"));
+        assert_eq!(get(relabelled(of(&[], "(.*)_old", RelabelAction::LabelMap)), "severity").as_deref(), Some("page"));
+        assert_eq!(relabelled(of(&[], "a|b", RelabelAction::LabelDrop)).unwrap().len(), 1);
+        assert_eq!(relabelled(of(&[], "a|b", RelabelAction::LabelKeep)).unwrap().len(), 2);
         let hashed = Relabel { modulus: 1000, ..of(&["a", "b"], "(.*)", RelabelAction::HashMod) };
-        assert_eq!(get(changed(hashed), "t").as_deref(), Some("725"));
+        assert_eq!(get(relabelled(hashed), "t").as_deref(), Some("725"));
         let gone = Relabel { target_label: "a".into(), replacement: String::new(), ..Relabel::default() };
-        assert_eq!(changed(gone).unwrap().len(), 2, "an empty value removes the label");
+        assert_eq!(relabelled(gone).unwrap().len(), 2, "an empty value removes the label");
     }
 }

@@ -18,53 +18,53 @@ use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::command::{Beat, StrikeOff};
+use super::command::{EvictNode, RecordPulse};
 use super::definition::GroupKey;
 use super::owners::Assignment;
-use super::work::{Tools, Work};
+use super::work::{GroupRunner, RulerContext};
 use crate::ingest::Shards;
 use crate::model::NodeId;
 
-const CHECK: Duration = Duration::from_millis(250);
-const PULSE: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that sends no pulse for this long loses its groups.
-const SILENT: Duration = Duration::from_secs(3);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
-const ELECTION: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(5);
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Ruler {
     pub me: NodeId,
-    pub tools: Arc<Tools>,
+    pub context: Arc<RulerContext>,
     pub shards: Shards,
-    pub work: Work,
+    pub run_group: GroupRunner,
 }
 
 #[derive(Default)]
-struct Round {
+struct RulerState {
     /// The log index of each node's last pulse, and when this node first saw it.
-    heard: BTreeMap<NodeId, (u64, Duration)>,
+    last_seen: BTreeMap<NodeId, (u64, Duration)>,
     /// The groups that this node should evaluate.
     assignment: Assignment,
     /// The groups that have a running task.
     owned: HashMap<GroupKey, AbortHandle>,
     tasks: JoinSet<()>,
     /// When the last pulse was proposed.
-    pulsed: Option<Duration>,
+    last_pulse_at: Option<Duration>,
     /// The time since which all shards have been available, ignoring brief elections.
-    whole_since_ms: Option<i64>,
+    available_since_ms: Option<i64>,
     /// The time since which some shard has had no leader.
-    lacking: Option<Duration>,
+    leaderless_since: Option<Duration>,
 }
 
 impl Ruler {
     /// Runs until dropped, which is safe at any point.
     pub async fn run(self) {
-        let mut round = Round::default();
+        let mut ruler_state = RulerState::default();
         loop {
-            tokio::time::sleep(self.until_check()).await;
-            self.look(&mut round);
-            while let Some(ended) = round.tasks.try_join_next() {
+            tokio::time::sleep(self.until_next_tick()).await;
+            self.tick(&mut ruler_state);
+            while let Some(ended) = ruler_state.tasks.try_join_next() {
                 if let Err(e) = ended
                     && e.is_panic()
                 {
@@ -75,117 +75,123 @@ impl Ruler {
     }
 
     /// Time until the next multiple of [`TICK_INTERVAL`] in cluster time, so ticks coincide with group evaluations.
-    fn until_check(&self) -> Duration {
-        let every = CHECK.as_millis() as i64;
-        Duration::from_millis((every - self.tools.clock.now_ms().rem_euclid(every)).unsigned_abs())
+    fn until_next_tick(&self) -> Duration {
+        let every = TICK_INTERVAL.as_millis() as i64;
+        Duration::from_millis((every - self.context.clock.now_ms().rem_euclid(every)).unsigned_abs())
     }
 
-    fn look(&self, round: &mut Round) {
-        let tools = &self.tools;
-        let now = tools.clock.monotonic();
+    fn tick(&self, ruler_state: &mut RulerState) {
+        let context = &self.context;
+        let now = context.clock.monotonic();
         // Leader information can be stale on a leader that lost its majority, or after a process pause. In both cases
         // no recent pulse has committed.
-        let is_heard = tools.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < ELECTION);
+        let has_recent_pulse =
+            context.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());
-        let now_ms = tools.clock.is_compared().then(|| tools.clock.now_ms());
-        let since = now_ms.map(|now| tools.client.state.read().whole_from_ms(now));
-        round.note_shards((is_heard, has_leaders), now, since);
-        let Some(group) = tools.client.group() else { return round.stop(tools) };
+        let now_ms = context.clock.is_compared().then(|| context.clock.now_ms());
+        let since = now_ms.map(|now| context.client.state.read().inherited_availability_ms(now));
+        ruler_state.update_availability((has_recent_pulse, has_leaders), now, since);
+        let Some(group) = context.client.group() else { return ruler_state.stop(context) };
         let (pulses, reassigned) = {
-            let state = tools.client.state.read();
+            let state = context.client.state.read();
             // Keep running until the alerts of the last removed rules are resolved.
-            if state.groups.is_empty() && round.owned.is_empty() && tools.notifier.is_drained() {
+            if state.groups.is_empty() && ruler_state.owned.is_empty() && context.notifier.is_drained() {
                 drop(state);
-                return round.stop(tools);
+                return ruler_state.stop(context);
             }
-            (state.nodes.clone(), round.assignment.follow(&state, self.me))
+            (state.nodes.clone(), ruler_state.assignment.update(&state, self.me))
         };
         if reassigned.groups {
-            tools.redefined.send_replace(());
+            context.redefined.send_replace(());
         }
-        if round.pulsed.is_none_or(|last| now.saturating_sub(last) + CHECK / 2 >= PULSE) {
-            round.pulsed = Some(now);
-            self.pulse(round);
+        if ruler_state.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
+            ruler_state.last_pulse_at = Some(now);
+            self.pulse(ruler_state);
         }
-        round.heard.retain(|node, _| pulses.contains_key(node));
+        ruler_state.last_seen.retain(|node, _| pulses.contains_key(node));
         for (node, pulse) in &pulses {
-            let heard = round.heard.entry(*node).or_insert((pulse.entry, now));
-            if heard.0 != pulse.entry {
-                *heard = (pulse.entry, now);
+            let last_seen = ruler_state.last_seen.entry(*node).or_insert((pulse.entry, now));
+            if last_seen.0 != pulse.entry {
+                *last_seen = (pulse.entry, now);
             }
-            if group.is_leader() && *node != self.me && now.saturating_sub(heard.1) >= SILENT {
-                self.strike_off(StrikeOff { node: *node, last: pulse.entry }, round);
+            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= EVICTION_TIMEOUT {
+                self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, ruler_state);
             }
         }
-        let lacks_some = round.owned.len() < round.assignment.mine.len();
-        if reassigned.owners || lacks_some || round.owned.values().any(AbortHandle::is_finished) {
-            self.assign(round);
+        let has_missing_tasks = ruler_state.owned.len() < ruler_state.assignment.owned_groups.len();
+        if reassigned.owners || has_missing_tasks || ruler_state.owned.values().any(AbortHandle::is_finished) {
+            self.assign(ruler_state);
         }
     }
 
     /// Starts and stops group tasks to match the assignment.
-    fn assign(&self, round: &mut Round) {
-        let (tools, Round { owned, tasks, assignment, .. }) = (&self.tools, round);
+    fn assign(&self, ruler_state: &mut RulerState) {
+        let (context, RulerState { owned, tasks, assignment, .. }) = (&self.context, ruler_state);
         owned.retain(|key, task| {
-            let stays = assignment.mine.contains(key) && !task.is_finished();
+            let stays = assignment.owned_groups.contains(key) && !task.is_finished();
             if !stays {
                 task.abort();
-                tools.notifier.forget(key);
+                context.notifier.untrack(key);
             }
             stays
         });
-        for key in &assignment.mine {
-            let begin = || tasks.spawn((self.work)(Arc::clone(tools), key.clone()));
+        for key in &assignment.owned_groups {
+            let begin = || tasks.spawn((self.run_group)(Arc::clone(context), key.clone()));
             owned.entry(key.clone()).or_insert_with(begin);
         }
-        tools.metrics.owned.set(owned.len() as i64);
+        context.metrics.owned.set(owned.len() as i64);
     }
 
-    fn pulse(&self, round: &mut Round) {
-        let tools = Arc::clone(&self.tools);
-        let now = tools.clock.now_ms();
-        let whole_since_ms = round.whole_since_ms.unwrap_or(now);
-        let beat = Beat { node: self.me, wall_ms: tools.clock.machine_ms(), now_ms: now, whole_since_ms };
-        round.tasks.spawn(async move {
-            let began = tools.clock.monotonic();
-            match tokio::time::timeout(PATIENCE, tools.client.propose(&beat)).await {
-                Ok(Ok(_)) => tools.notifier.lives(began),
+    fn pulse(&self, ruler_state: &mut RulerState) {
+        let context = Arc::clone(&self.context);
+        let now = context.clock.now_ms();
+        let available_since_ms = ruler_state.available_since_ms.unwrap_or(now);
+        let beat = RecordPulse { node: self.me, wall_ms: context.clock.machine_ms(), now_ms: now, available_since_ms };
+        ruler_state.tasks.spawn(async move {
+            let began = context.clock.monotonic();
+            match tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&beat)).await {
+                Ok(Ok(_)) => context.notifier.record_pulse(began),
                 Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
                 Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
             }
         });
     }
 
-    fn strike_off(&self, command: StrikeOff, round: &mut Round) {
-        let tools = Arc::clone(&self.tools);
-        round.tasks.spawn(async move {
-            if let Ok(Ok(Ok(()))) = tokio::time::timeout(PATIENCE, tools.client.propose(&command)).await {
+    fn evict(&self, command: EvictNode, ruler_state: &mut RulerState) {
+        let context = Arc::clone(&self.context);
+        ruler_state.tasks.spawn(async move {
+            if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&command)).await {
                 tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups");
             }
         });
     }
 }
 
-impl Round {
+impl RulerState {
     /// Updates `available_since_ms`. Shards are available if a pulse committed recently and all of them have a leader.
     /// `since` is the start time to record if they have just become available; it is `None` until cluster time is
     /// known.
-    fn note_shards(&mut self, (is_heard, has_leaders): (bool, bool), now: Duration, since: Option<i64>) {
-        if !is_heard {
-            self.whole_since_ms = None;
+    fn update_availability(
+        &mut self,
+        (has_recent_pulse, has_leaders): (bool, bool),
+        now: Duration,
+        since: Option<i64>,
+    ) {
+        if !has_recent_pulse {
+            self.available_since_ms = None;
         } else if has_leaders {
-            self.lacking = None;
-            self.whole_since_ms = self.whole_since_ms.or(since);
-        } else if now.saturating_sub(*self.lacking.get_or_insert(now)) >= ELECTION {
-            self.whole_since_ms = None;
+            self.leaderless_since = None;
+            self.available_since_ms = self.available_since_ms.or(since);
+        } else if now.saturating_sub(*self.leaderless_since.get_or_insert(now)) >= OUTAGE_THRESHOLD {
+            self.available_since_ms = None;
         }
     }
 
-    fn stop(&mut self, tools: &Tools) {
+    fn stop(&mut self, context: &RulerContext) {
         self.owned.drain().for_each(|(_, task)| task.abort());
         // Other nodes send these alerts and their updates from now on.
-        tools.notifier.hand_over();
-        self.pulsed = None;
+        context.notifier.untrack_all();
+        self.last_pulse_at = None;
     }
 }
 
@@ -194,15 +200,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_are_whole_while_they_have_leaders_and_pulses_are_decided() {
-        let (mut round, at) = (Round::default(), Duration::from_secs);
-        let mut note = |is_heard, has_leaders, s: u64| {
-            round.note_shards((is_heard, has_leaders), at(s), Some(s as i64 * 1000));
-            round.whole_since_ms
+    fn shards_are_available_while_they_have_leaders_and_pulses_commit() {
+        let (mut ruler_state, at) = (RulerState::default(), Duration::from_secs);
+        let mut update = |has_recent_pulse, has_leaders, s: u64| {
+            ruler_state.update_availability((has_recent_pulse, has_leaders), at(s), Some(s as i64 * 1000));
+            ruler_state.available_since_ms
         };
-        assert_eq!([note(false, true, 1), note(true, true, 2), note(true, true, 3)], [None, Some(2000), Some(2000)]);
-        assert_eq!([note(true, false, 4), note(true, false, 13)], [Some(2000); 2], "an election");
-        assert_eq!([note(true, false, 14), note(true, true, 15)], [None, Some(15_000)]);
-        assert_eq!([note(false, true, 40), note(true, true, 41)], [None, Some(41_000)], "the majority was unreachable");
+        assert_eq!(
+            [update(false, true, 1), update(true, true, 2), update(true, true, 3)],
+            [None, Some(2000), Some(2000)]
+        );
+        assert_eq!([update(true, false, 4), update(true, false, 13)], [Some(2000); 2], "an election");
+        assert_eq!([update(true, false, 14), update(true, true, 15)], [None, Some(15_000)]);
+        assert_eq!(
+            [update(false, true, 40), update(true, true, 41)],
+            [None, Some(41_000)],
+            "the majority was unreachable"
+        );
     }
 }

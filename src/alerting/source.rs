@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::client::Client;
 use super::command::{Command, SetFiles};
-use super::definition::{Defaults, Definition, GroupKey, Origin};
+use super::definition::{Definition, GroupDefaults, GroupKey, Origin};
 use super::metrics::Metrics;
 use crate::config::{Config, LiveConfig};
 use crate::error::{Error, Kind};
@@ -29,18 +29,18 @@ pub struct RuleFiles {
     pub patterns: Vec<String>,
     /// The tenant whose samples the rules read and write.
     pub tenant: TenantId,
-    pub defaults: Defaults,
+    pub defaults: GroupDefaults,
     pub parse: ParseOptions,
     pub metrics: Metrics,
 }
 
 impl RuleFiles {
-    pub fn of(config: &Config, me: NodeId, metrics: Metrics) -> Self {
+    pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
         Self {
             me,
             patterns: config.rule_files.0.clone(),
             tenant: TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous()),
-            defaults: Defaults {
+            defaults: GroupDefaults {
                 interval_ms: config.evaluation_interval.as_millis() as i64,
                 query_offset_ms: config.rule_query_offset.as_millis() as i64,
             },
@@ -59,7 +59,7 @@ impl RuleFiles {
         for path in paths {
             let name = path.display().to_string();
             let text = std::fs::read_to_string(&path).map_err(|e| e.to_string());
-            let options = FileOptions { knows_mimir: true, parse: self.parse, ..FileOptions::default() };
+            let options = FileOptions { allows_mimir_fields: true, parse: self.parse, ..FileOptions::default() };
             let found = text.and_then(|text| read(&text, options)).and_then(|file| {
                 let group = |group: crate::rules::file::Group| {
                     let (tenant, namespace) = (self.tenant.clone(), name.clone());
@@ -70,7 +70,7 @@ impl RuleFiles {
             });
             match found {
                 Ok(found) => groups.extend(found),
-                Err(why) => errors.extend(why.lines().map(|line| format!("{name}: {line}"))),
+                Err(message) => errors.extend(message.lines().map(|line| format!("{name}: {line}"))),
             }
         }
         if errors.is_empty() { Ok(groups) } else { Err(errors.join("\n")) }
@@ -95,17 +95,17 @@ impl RuleFiles {
 
     /// Reads the files and proposes their groups if they changed or `force` is set. Does nothing if `rule_files` is
     /// empty.
-    pub async fn load(&self, client: &Client, always: bool) -> Result<(), Error> {
+    pub async fn load(&self, client: &Client, force: bool) -> Result<(), Error> {
         if self.patterns.is_empty() {
-            self.metrics.reloaded(Some(client.meta.clock.now_ms()));
+            self.metrics.record_reload(Some(client.meta.clock.now_ms()));
             return Ok(());
         }
-        let loaded = self.try_load(client, always).await;
+        let loaded = self.try_load(client, force).await;
         match &loaded {
-            Ok(()) => self.metrics.reloaded(Some(client.meta.clock.now_ms())),
+            Ok(()) => self.metrics.record_reload(Some(client.meta.clock.now_ms())),
             Err(e) if e.kind == Kind::Invalid => {
                 tracing::error!(error = %e, "invalid rule files, keeping the current rules");
-                self.metrics.reloaded(None);
+                self.metrics.record_reload(None);
             }
             Err(e) => tracing::debug!(error = %e, "cannot load rule files yet"),
         }
@@ -115,33 +115,33 @@ impl RuleFiles {
     /// Reloads the configuration and the rule files. If either is invalid, nothing changes.
     pub async fn reload(&self, config: &LiveConfig, client: &Client) -> Result<(), Error> {
         let config = config.clone();
-        let read = tokio::task::spawn_blocking(move || config.read_again()).await;
+        let read = tokio::task::spawn_blocking(move || config.prepare_reload()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading the configuration stopped unexpectedly"))?;
-        let again = read.map_err(|e| {
+        let new_config = read.map_err(|e| {
             tracing::error!(error = %e, "invalid configuration, keeping the current settings");
-            self.metrics.reloaded(None);
+            self.metrics.record_reload(None);
             Error::new(Kind::Invalid, e.to_string())
         })?;
-        let files = Self { patterns: again.config().rule_files.0.clone(), ..self.clone() };
+        let files = Self { patterns: new_config.config().rule_files.0.clone(), ..self.clone() };
         let loaded = files.load(client, true).await;
         if !matches!(&loaded, Err(e) if e.kind == Kind::Invalid) {
-            again.apply();
+            new_config.apply();
         }
         loaded
     }
 
-    async fn try_load(&self, client: &Client, always: bool) -> Result<(), Error> {
+    async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
         let this = self.clone();
         let read = tokio::task::spawn_blocking(move || this.groups()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
-        let groups = read.map_err(|why| Error::new(Kind::Invalid, why))?;
+        let groups = read.map_err(|message| Error::new(Kind::Invalid, message))?;
         let (count, mut files) = (groups.len(), SetFiles { node: self.me, digest: 0, groups });
         files.digest = xxh3_128(&files.encode());
         client.barrier().await?;
         let before = client.state.read().files.get(&self.me).copied();
         let is_new = match before {
-            None => always || count > 0,
-            Some(before) => always || before != files.digest,
+            None => force || count > 0,
+            Some(before) => force || before != files.digest,
         };
         if !is_new {
             return Ok(());

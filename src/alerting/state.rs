@@ -18,22 +18,22 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::definition::{Definition, GroupKey, labels_of};
-use super::elections::{Elected, SenderCluster};
-use super::log::{Event, Log, Told};
-use super::parts::Parts;
+use super::elections::{ElectedReplica, HaClusterKey};
+use super::log::{AlertEvent, AlertLog, Delivery};
+use super::parts::PendingParts;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTimes, Alerts, alert_series};
 use crate::rules::file::{Rule, RuleKind};
 
 /// How far a decided slot may be ahead of the median of the nodes' clocks.
-const AHEAD_MS: i64 = 5_000;
+const MAX_AHEAD_MS: i64 = 5_000;
 
 /// How long a pulse counts as proof that a node is alive.
-const FRESH_MS: i64 = 5_000;
+const PULSE_VALIDITY_MS: i64 = 5_000;
 
 /// The query lookback. After a longer outage, queries find no samples.
-const BLIND_MS: i64 = 5 * 60_000;
+const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Everything the alerting group replicates.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -46,9 +46,9 @@ pub struct State {
     pub files: BTreeMap<NodeId, u128>,
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
     /// Parts of decisions that are not complete yet.
-    pub parts: BTreeMap<GroupKey, Parts>,
+    pub parts: BTreeMap<GroupKey, PendingParts>,
     /// The elected replica of each HA cluster.
-    pub elected: BTreeMap<SenderCluster, Elected>,
+    pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
 }
 
 /// A node's periodic report that it is alive.
@@ -61,7 +61,7 @@ pub struct Pulse {
     /// The node's estimate of cluster time.
     pub now_ms: i64,
     /// The cluster time since which all shards have been available to the node.
-    pub whole_since_ms: i64,
+    pub available_since_ms: i64,
 }
 
 /// The definition and evaluation state of a rule group.
@@ -71,21 +71,21 @@ pub struct RuleGroup {
     /// Log index of the entry that set the definition.
     pub version: u64,
     /// The last step that was decided.
-    pub position: Option<Position>,
+    pub position: Option<StepPosition>,
     /// The most recent run of skipped slots.
-    pub jump: Option<Jump>,
+    pub gap: Option<SlotGap>,
     /// Total number of skipped slots.
     pub missed: u64,
     /// One state per rule, in definition order.
     pub rules: Vec<RuleState>,
     /// Series of removed rules. The next decision marks them stale.
-    pub leaving: Vec<Labels>,
-    pub log: Log,
+    pub removed_series: Vec<Labels>,
+    pub log: AlertLog,
 }
 
 /// Identifies one step of one slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Position {
+pub struct StepPosition {
     /// Evaluation time, in milliseconds.
     pub slot: i64,
     pub step: u32,
@@ -93,7 +93,7 @@ pub struct Position {
 
 /// A run of skipped slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Jump {
+pub struct SlotGap {
     /// The last slot before the gap.
     pub from: i64,
     /// The last skipped slot.
@@ -105,7 +105,7 @@ pub struct RuleState {
     /// The slot of the last evaluation.
     pub evaluated_at: Option<i64>,
     /// Duration of the last evaluation, in microseconds.
-    pub took_us: u64,
+    pub duration_us: u64,
     /// The error, if the last evaluation failed.
     pub error: Option<String>,
     /// Timestamp of the newest samples, in milliseconds.
@@ -128,7 +128,7 @@ pub struct Alert {
 
 /// The reason a command was rejected without changing the state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CommandRejection {
     #[error("the rule group no longer exists")]
     Gone,
     /// Another decision was applied first, or the definition changed.
@@ -150,56 +150,56 @@ impl RuleState {
 impl RuleGroup {
     /// Whether queries at `slot` may miss recent samples: after a long outage, senders deliver their oldest samples
     /// first.
-    pub fn is_blind(&self, slot: i64) -> bool {
-        self.jump.is_some_and(|jump| jump.to - jump.from > BLIND_MS && slot - jump.to <= BLIND_MS)
+    pub fn may_miss_samples(&self, slot: i64) -> bool {
+        self.gap.is_some_and(|gap| gap.to - gap.from > LOOKBACK_MS && slot - gap.to <= LOOKBACK_MS)
     }
 
     /// The alerts of a rule going into its next evaluation. Skipped slots do not count towards `for`, as in Prometheus
     /// after a restart.
     pub fn alerts_before(&self, rule: usize) -> Cow<'_, BTreeMap<Labels, Alert>> {
         let (rule, mut alerts) = (&self.rules[rule], Cow::Borrowed(&self.rules[rule].alerts));
-        if let Some((jump, last)) = self.jump.zip(rule.evaluated_at).filter(|(jump, last)| *last < jump.to) {
+        if let Some((gap, last)) = self.gap.zip(rule.evaluated_at).filter(|(gap, last)| *last < gap.to) {
             let pending = alerts.to_mut().values_mut().filter(|alert| alert.times.state() == AlertState::Pending);
-            pending.for_each(|alert| alert.times.active_at += jump.to - last);
+            pending.for_each(|alert| alert.times.active_at += gap.to - last);
         }
         alerts
     }
 
     /// The next position to decide, or `None` before the first decision.
-    pub fn next(&self, key: &GroupKey) -> Option<Position> {
+    pub fn next(&self, key: &GroupKey) -> Option<StepPosition> {
         let last = self.position?;
         Some(match last.step < self.definition.last_step() {
-            true => Position { slot: last.slot, step: last.step + 1 },
-            false => Position { slot: key.grid(&self.definition).after(last.slot), step: 0 },
+            true => StepPosition { slot: last.slot, step: last.step + 1 },
+            false => StepPosition { slot: key.grid(&self.definition).after(last.slot), step: 0 },
         })
     }
 
-    fn take(&mut self, at: Position, rules: Vec<RuleState>) {
+    fn apply_step(&mut self, at: StepPosition, rules: Vec<RuleState>) {
         if at.step == 0 {
-            self.leaving.clear();
+            self.removed_series.clear();
         }
         let step = self.definition.step(at.step);
         for (before, after) in self.rules[step.clone()].iter().zip(&rules) {
-            self.log.compare(at.slot, before, after);
+            self.log.record_changes(at.slot, before, after);
         }
         self.rules.splice(step, rules);
         self.position = Some(at);
     }
 
     /// Returns a copy of the group with the results of a step applied.
-    pub fn decided(&self, at: Position, rules: Vec<RuleState>) -> Self {
+    pub fn with_decision(&self, at: StepPosition, rules: Vec<RuleState>) -> Self {
         let mut group = self.clone();
-        group.take(at, rules);
+        group.apply_step(at, rules);
         group
     }
 
     /// Returns results in which every rule of the step failed with `reason`.
-    pub fn failed(&self, at: Position, why: &str) -> Vec<RuleState> {
+    pub fn failed(&self, at: StepPosition, reason: &str) -> Vec<RuleState> {
         let failed = |rule: usize| {
             let (ended, alerts) = (Vec::new(), self.alerts_before(rule).into_owned());
             RuleState {
                 evaluated_at: Some(at.slot),
-                error: Some(why.to_owned()),
+                error: Some(reason.to_owned()),
                 ended,
                 alerts,
                 ..self.rules[rule].clone()
@@ -222,8 +222,8 @@ impl RuleGroup {
     }
 
     /// Checks that a decision was computed from the current state.
-    fn check(&self, version: u64, based_on: Option<Position>) -> Result<(), Refusal> {
-        if self.version == version && self.position == based_on { Ok(()) } else { Err(Refusal::Stale) }
+    fn check(&self, version: u64, based_on: Option<StepPosition>) -> Result<(), CommandRejection> {
+        if self.version == version && self.position == based_on { Ok(()) } else { Err(CommandRejection::Stale) }
     }
 }
 
@@ -237,75 +237,86 @@ impl State {
 
     /// The earliest time since which a live node has had all shards available. Earlier slots have no samples. Returns
     /// `None` if no pulse is fresh: pulses from before a restart do not cover the time since.
-    pub fn whole_since_ms(&self, now: i64) -> Option<i64> {
-        let living = self.nodes.values().filter(|pulse| pulse.now_ms >= now - FRESH_MS);
-        living.map(|pulse| pulse.whole_since_ms).min()
+    pub fn available_since_ms(&self, now: i64) -> Option<i64> {
+        let live = self.nodes.values().filter(|pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS);
+        live.map(|pulse| pulse.available_since_ms).min()
     }
 
     /// The start of availability to report for a node that has only `now` found all shards available. It inherits the
     /// earliest time from the live nodes; otherwise a rolling restart would look like an outage.
-    pub fn whole_from_ms(&self, now: i64) -> i64 {
+    pub fn inherited_availability_ms(&self, now: i64) -> i64 {
         // A node that has not confirmed availability reports the time of its pulse.
-        let knows = |pulse: &&Pulse| pulse.now_ms >= now - FRESH_MS && pulse.whole_since_ms < pulse.now_ms;
-        self.nodes.values().filter(knows).map(|pulse| pulse.whole_since_ms).min().map_or(now, |since| since.min(now))
+        let is_confirmed =
+            |pulse: &&Pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS && pulse.available_since_ms < pulse.now_ms;
+        self.nodes
+            .values()
+            .filter(is_confirmed)
+            .map(|pulse| pulse.available_since_ms)
+            .min()
+            .map_or(now, |since| since.min(now))
     }
 
     /// Whether every node has a fresh pulse. A node without one may have an earlier start of availability than nodes
     /// that have just started. It will either pulse again or be evicted.
-    pub fn has_heard_all(&self, now: i64) -> bool {
-        self.nodes.values().all(|pulse| pulse.now_ms >= now - FRESH_MS)
+    pub fn all_pulses_fresh(&self, now: i64) -> bool {
+        self.nodes.values().all(|pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS)
     }
 
     /// Returns the group that a decision applies to, provided the decision is based on its current state.
-    pub(super) fn deciding(
+    pub(super) fn group_for_decision(
         &self,
         key: &GroupKey,
         version: u64,
-        based_on: Option<Position>,
-    ) -> Result<&Arc<RuleGroup>, Refusal> {
-        let group = self.groups.get(key).ok_or(Refusal::Gone)?;
+        based_on: Option<StepPosition>,
+    ) -> Result<&Arc<RuleGroup>, CommandRejection> {
+        let group = self.groups.get(key).ok_or(CommandRejection::Gone)?;
         group.check(version, based_on)?;
         Ok(group)
     }
 
     /// Applies the results of a step.
-    pub(super) fn decide(&mut self, key: &GroupKey, at: Position, rules: Vec<RuleState>) -> Result<(), Refusal> {
-        if self.now_ms().is_none_or(|now| at.slot > now.saturating_add(AHEAD_MS)) {
-            return Err(Refusal::Ahead);
+    pub(super) fn decide(
+        &mut self,
+        key: &GroupKey,
+        at: StepPosition,
+        rules: Vec<RuleState>,
+    ) -> Result<(), CommandRejection> {
+        if self.now_ms().is_none_or(|now| at.slot > now.saturating_add(MAX_AHEAD_MS)) {
+            return Err(CommandRejection::Ahead);
         }
-        let group = self.groups.get_mut(key).ok_or(Refusal::Gone)?;
+        let group = self.groups.get_mut(key).ok_or(CommandRejection::Gone)?;
         let is_next = match group.next(key) {
             Some(next) => next == at,
             None => at.step == 0 && key.grid(&group.definition).is_slot(at.slot),
         };
         let range = group.definition.step(at.step);
         if !is_next || range.len() != rules.len() {
-            return Err(Refusal::Invalid(format!("step {} of slot {} is out of order", at.step, at.slot)));
+            return Err(CommandRejection::Invalid(format!("step {} of slot {} is out of order", at.step, at.slot)));
         }
-        Arc::make_mut(group).take(at, rules);
+        Arc::make_mut(group).apply_step(at, rules);
         self.parts.remove(key);
         Ok(())
     }
 
     /// Appends a notification attempt to a group's event log.
-    pub(super) fn report(&mut self, key: &GroupKey, told: Told) -> Result<(), Refusal> {
-        let group = self.groups.get_mut(key).ok_or(Refusal::Gone)?;
-        Arc::make_mut(group).log.push(Event::Told(told));
+    pub(super) fn record_delivery(&mut self, key: &GroupKey, delivery: Delivery) -> Result<(), CommandRejection> {
+        let group = self.groups.get_mut(key).ok_or(CommandRejection::Gone)?;
+        Arc::make_mut(group).log.push(AlertEvent::Delivery(delivery));
         Ok(())
     }
 
     /// Skips slots up to and including `to`.
-    pub(super) fn jump(&mut self, key: &GroupKey, to: i64) -> Result<(), Refusal> {
-        let group = self.groups.get_mut(key).ok_or(Refusal::Gone)?;
+    pub(super) fn skip_slots(&mut self, key: &GroupKey, to: i64) -> Result<(), CommandRejection> {
+        let group = self.groups.get_mut(key).ok_or(CommandRejection::Gone)?;
         let (grid, last) = (key.grid(&group.definition), group.definition.last_step());
         let from = group.position.map(|position| position.slot);
         let Some(from) = from.filter(|from| *from < to && grid.is_slot(to)) else {
-            return Err(Refusal::Invalid(format!("cannot skip to {to}: not a later slot of the group")));
+            return Err(CommandRejection::Invalid(format!("cannot skip to {to}: not a later slot of the group")));
         };
         let group = Arc::make_mut(group);
         group.missed += ((to - from) / group.definition.interval_ms).max(1).unsigned_abs();
-        group.position = Some(Position { slot: to, step: last });
-        group.jump = Some(Jump { from, to });
+        group.position = Some(StepPosition { slot: to, step: last });
+        group.gap = Some(SlotGap { from, to });
         self.parts.remove(key);
         Ok(())
     }
@@ -319,7 +330,7 @@ impl State {
         new: Vec<(GroupKey, Definition)>,
     ) {
         let mut new: BTreeMap<GroupKey, Definition> = new.into_iter().collect();
-        let (mut left, mut before) = (Vec::new(), HashMap::new());
+        let (mut old_rules, mut before) = (Vec::new(), HashMap::new());
         for key in self.groups.keys().filter(|key| replaced(key)).cloned().collect::<Vec<_>>() {
             let Some(old) = self.groups.get(&key).cloned() else { continue };
             if new.get(&key) == Some(&*old.definition) {
@@ -328,15 +339,19 @@ impl State {
             }
             self.groups.remove(&key);
             before.insert(key.clone(), Arc::clone(&old));
-            left.extend((0..old.rules.len()).map(|rule| Left { key: key.clone(), group: Arc::clone(&old), rule }));
+            old_rules.extend((0..old.rules.len()).map(|rule| ReplacedRule {
+                key: key.clone(),
+                group: Arc::clone(&old),
+                rule,
+            }));
         }
-        let mut heirs = Heirs::new(left);
+        let mut inheritable = ReplacedRules::new(old_rules);
         let mut rules: BTreeMap<&GroupKey, Vec<Option<RuleState>>> = BTreeMap::new();
         for exactly in [true, false] {
             for (key, definition) in &new {
                 let found = rules.entry(key).or_insert_with(|| vec![None; definition.group.rules.len()]);
                 for (rule, state) in definition.group.rules.iter().zip(found).filter(|(_, state)| state.is_none()) {
-                    *state = heirs.take(&Identity::of(&key.tenant, definition, rule, exactly), key);
+                    *state = inheritable.take(&RuleIdentity::of(&key.tenant, definition, rule, exactly), key);
                 }
             }
         }
@@ -346,11 +361,11 @@ impl State {
         for ((key, definition), (_, rules)) in new.into_iter().zip(rules) {
             let before = before.get(&key);
             let slot = before.and_then(|before| before.position).map(|position| position.slot);
-            let position = slot.map(|slot| Position { slot, step: definition.last_step() });
+            let position = slot.map(|slot| StepPosition { slot, step: definition.last_step() });
             let log = before.map(|before| before.log.clone()).unwrap_or_default();
-            let leaving = heirs.series_left(&key);
+            let removed_series = inheritable.orphaned_series(&key);
             let definition = Arc::new(definition);
-            let group = RuleGroup { definition, version, position, jump: None, missed: 0, rules, leaving, log };
+            let group = RuleGroup { definition, version, position, gap: None, missed: 0, rules, removed_series, log };
             self.groups.insert(key, Arc::new(group));
         }
         self.parts.retain(|key, _| self.groups.get(key).is_some_and(|group| group.version != version));
@@ -360,9 +375,9 @@ impl State {
 impl State {
     /// For each rule of a definition, returns the alerts of an identical rule in the tenant's other groups.
     pub(super) fn alerts_elsewhere(&self, key: &GroupKey, definition: &Definition) -> Vec<BTreeMap<Labels, Alert>> {
-        let identity = |definition: &Definition, rule: &Rule| Identity::of(&key.tenant, definition, rule, true);
+        let identity = |definition: &Definition, rule: &Rule| RuleIdentity::of(&key.tenant, definition, rule, true);
         let others = self.groups.iter().filter(|(other, _)| other.tenant == key.tenant && *other != key);
-        let mut known: HashMap<Identity, &RuleState> = HashMap::new();
+        let mut known: HashMap<RuleIdentity, &RuleState> = HashMap::new();
         for (_, group) in others {
             let rules = group.definition.group.rules.iter().zip(&group.rules);
             for (rule, state) in rules.filter(|(_, state)| !state.alerts.is_empty()) {
@@ -384,7 +399,7 @@ impl State {
     }
 }
 
-struct Left {
+struct ReplacedRule {
     key: GroupKey,
     group: Arc<RuleGroup>,
     rule: usize,
@@ -392,9 +407,9 @@ struct Left {
 
 /// The key that matches a new rule to a replaced one.
 #[derive(PartialEq, Eq, Hash)]
-struct Identity(Vec<u8>);
+struct RuleIdentity(Vec<u8>);
 
-impl Identity {
+impl RuleIdentity {
     /// Covers the whole rule if `exactly`, otherwise only its kind, name and labels.
     fn of(tenant: &TenantId, definition: &Definition, rule: &Rule, exactly: bool) -> Self {
         let labels = labels_of(&definition.group, rule);
@@ -408,36 +423,36 @@ impl Identity {
 }
 
 /// The states of replaced rules, which new rules can inherit.
-struct Heirs {
-    left: Vec<Option<Left>>,
-    by_identity: HashMap<Identity, Vec<usize>>,
+struct ReplacedRules {
+    remaining: Vec<Option<ReplacedRule>>,
+    by_identity: HashMap<RuleIdentity, Vec<usize>>,
 }
 
-impl Heirs {
-    fn new(left: Vec<Left>) -> Self {
-        let mut by_identity: HashMap<Identity, Vec<usize>> = HashMap::new();
-        for (at, one) in left.iter().enumerate() {
+impl ReplacedRules {
+    fn new(remaining: Vec<ReplacedRule>) -> Self {
+        let mut by_identity: HashMap<RuleIdentity, Vec<usize>> = HashMap::new();
+        for (at, one) in remaining.iter().enumerate() {
             let rule = &one.group.definition.group.rules[one.rule];
             for exactly in [true, false] {
-                let identity = Identity::of(&one.key.tenant, &one.group.definition, rule, exactly);
+                let identity = RuleIdentity::of(&one.key.tenant, &one.group.definition, rule, exactly);
                 by_identity.entry(identity).or_default().push(at);
             }
         }
-        Self { left: left.into_iter().map(Some).collect(), by_identity }
+        Self { remaining: remaining.into_iter().map(Some).collect(), by_identity }
     }
 
     /// Takes the state of a matching rule, preferring one from the same group.
-    fn take(&mut self, identity: &Identity, key: &GroupKey) -> Option<RuleState> {
-        let there: Vec<usize> =
-            self.by_identity.get(identity)?.iter().copied().filter(|at| self.left[*at].is_some()).collect();
-        let is_same = |at: &&usize| self.left[**at].as_ref().is_some_and(|left| left.key == *key);
-        let at = *there.iter().find(is_same).or(there.first())?;
-        self.left[at].take().map(|left| left.group.rules[left.rule].clone())
+    fn take(&mut self, identity: &RuleIdentity, key: &GroupKey) -> Option<RuleState> {
+        let candidates: Vec<usize> =
+            self.by_identity.get(identity)?.iter().copied().filter(|at| self.remaining[*at].is_some()).collect();
+        let is_same = |at: &&usize| self.remaining[**at].as_ref().is_some_and(|remaining| remaining.key == *key);
+        let at = *candidates.iter().find(is_same).or(candidates.first())?;
+        self.remaining[at].take().map(|remaining| remaining.group.rules[remaining.rule].clone())
     }
 
     /// The series of a group's replaced rules whose state was not inherited.
-    fn series_left(&self, key: &GroupKey) -> Vec<Labels> {
-        let left = self.left.iter().flatten().filter(|left| left.key == *key);
-        left.flat_map(|left| left.group.samples_of(left.rule)).map(|(labels, _)| labels).collect()
+    fn orphaned_series(&self, key: &GroupKey) -> Vec<Labels> {
+        let remaining = self.remaining.iter().flatten().filter(|remaining| remaining.key == *key);
+        remaining.flat_map(|remaining| remaining.group.samples_of(remaining.rule)).map(|(labels, _)| labels).collect()
     }
 }

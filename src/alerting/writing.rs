@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::definition::GroupKey;
 use super::metrics::Metrics;
-use super::state::{Position, RuleGroup};
+use super::state::{RuleGroup, StepPosition};
 use crate::error::{HasKind, Kind};
 use crate::ingest::Ingest;
 use crate::ingest::outcome::{Reason, Rejections};
@@ -21,17 +21,17 @@ use crate::model::{Batch, HistogramRow, Labels, SampleRow, SeriesRow, TenantId, 
 use crate::promql::exec::column::Sample;
 
 /// Delay before retrying a failed write.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub struct Writer {
+pub struct RuleResultWriter {
     pub ingest: Arc<Ingest>,
     pub metrics: Metrics,
 }
 
-impl Writer {
+impl RuleResultWriter {
     /// Writes the samples decided at a position and waits for all shards to store them. Returns the reasons for any
     /// rejections, by rule index.
-    pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: Position) -> BTreeMap<usize, String> {
+    pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> BTreeMap<usize, String> {
         let step = group.definition.step(at.step);
         if self.store(key, batch_of(&key.tenant, group, at, step.clone())).await.is_none() {
             return BTreeMap::new();
@@ -52,7 +52,7 @@ impl Writer {
             // Pass a clone, because enforcing limits removes samples from the batch.
             let outcome = self.ingest.store(&key.tenant, &mut batch.clone(), Rejections::default()).await;
             let why = match outcome {
-                Ok(outcome) if has_no_room(&outcome.rejected) => "heads are full".to_owned(),
+                Ok(outcome) if is_head_full(&outcome.rejected) => "heads are full".to_owned(),
                 Ok(outcome) => {
                     self.metrics.written(outcome.samples, outcome.rejected.total());
                     return outcome.rejected.first().map(|(_, example)| format!("results are refused: {example}"));
@@ -61,18 +61,18 @@ impl Writer {
                 Err(e) => return Some(format!("results cannot be stored: {e}")),
             };
             tracing::debug!(group = key.label(), why, "cannot store rule results, retrying");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         None
     }
 }
 
-fn has_no_room(rejected: &Rejections) -> bool {
+fn is_head_full(rejected: &Rejections) -> bool {
     [Reason::TooManyWindows, Reason::HeadFull].iter().any(|reason| rejected.count(*reason) > 0)
 }
 
 /// Collects the samples and stale markers of `rules` at a position.
-fn batch_of(tenant: &TenantId, group: &RuleGroup, at: Position, rules: Range<usize>) -> Batch {
+fn batch_of(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
     let (mut batch, mut seen) = (Batch::default(), HashSet::new());
     let t = at.slot - group.definition.query_offset_ms;
     for number in rules {

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaData;
 
-use super::fetch::{OpenFile, Rows};
-use super::sparse::Sparse;
+use super::fetch::{OpenFile, RowSet};
+use super::sparse::SparseFile;
 use super::thrift::{self, PageHeader};
 
 /// Maximum number of values decoded from a column at once; a row group has fewer ([`MAX_GROUP_VALUES`](super::writer)).
@@ -41,9 +41,9 @@ pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, siz
         if range.start < begin {
             return Err(ParquetError::NeedMoreData((size - range.start) as usize));
         }
-        let place = usize::try_from(range.start - begin).unwrap_or(usize::MAX)
+        let index_range = usize::try_from(range.start - begin).unwrap_or(usize::MAX)
             ..usize::try_from(range.end - begin).unwrap_or(usize::MAX);
-        if !tail.get(place).is_some_and(thrift::check) {
+        if !tail.get(index_range).is_some_and(thrift::check) {
             return Err(ParquetError::General(format!("broken offset index at {}", range.start)));
         }
     }
@@ -53,10 +53,10 @@ pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, siz
 /// Validates the headers of the pages about to be decoded, because the decoder allocates the sizes they declare.
 pub(super) fn check_pages(
     file: &OpenFile,
-    bytes: &Sparse,
+    bytes: &SparseFile,
     group: usize,
     columns: &[&str],
-    rows: &Rows,
+    rows: &RowSet,
 ) -> Result<(), String> {
     let index = file.footer().page_index_for_row_group(group);
     let selection = rows.selection(file.rows(group));
@@ -66,49 +66,49 @@ pub(super) fn check_pages(
             continue;
         }
         let (mut at, len) = chunk.byte_range();
-        let mut budget = Budget { root, values: MAX_VALUES };
+        let mut budget = ValueBudget { root, values: MAX_VALUES };
         let Some(pages) = index.offset_index(i) else {
             let end = at.saturating_add(len);
             while at < end {
-                at = budget.take(bytes, at)?;
+                at = budget.charge_page(bytes, at)?;
             }
             continue;
         };
         let pages = pages.page_locations();
         if pages.first().is_some_and(|p| p.offset.max(0) as u64 > at) {
-            budget.take(bytes, at)?;
+            budget.charge_page(bytes, at)?;
         }
         let wanted = match &selection {
             Some(selection) => selection.scan_ranges(pages).into_iter().map(|r| r.start).collect(),
             None => pages.iter().map(|p| p.offset.max(0) as u64).collect::<Vec<_>>(),
         };
         for at in wanted {
-            budget.take(bytes, at)?;
+            budget.charge_page(bytes, at)?;
         }
     }
     Ok(())
 }
 
 /// Maximum size of a page header; the writer's headers are about a tenth of this.
-const HEADER_BYTES: usize = 4096;
+const MAX_HEADER_BYTES: usize = 4096;
 
 /// The number of values that the remaining pages of a column may hold.
-struct Budget<'a> {
+struct ValueBudget<'a> {
     root: &'a str,
     values: u64,
 }
 
-impl Budget<'_> {
+impl ValueBudget<'_> {
     /// Charges the page at offset `at` to the budget and returns the offset of the next page.
-    fn take(&mut self, bytes: &Sparse, at: u64) -> Result<u64, String> {
-        let part = bytes.read(at, HEADER_BYTES).map_err(|e| e.to_string())?;
-        let wrong = |what: &str| format!("column {} has a page at {at} with {what}", self.root);
-        let header = PageHeader::parse(&part).ok_or_else(|| wrong("a broken header"))?;
+    fn charge_page(&mut self, bytes: &SparseFile, at: u64) -> Result<u64, String> {
+        let part = bytes.read(at, MAX_HEADER_BYTES).map_err(|e| e.to_string())?;
+        let invalid = |reason: &str| format!("column {} has a page at {at} with {reason}", self.root);
+        let header = PageHeader::parse(&part).ok_or_else(|| invalid("a broken header"))?;
         if header.uncompressed > MAX_PAGE_BYTES || (header.is_dictionary && header.values > header.uncompressed) {
-            return Err(wrong(&format!("{} values in {} bytes", header.values, header.uncompressed)));
+            return Err(invalid(&format!("{} values in {} bytes", header.values, header.uncompressed)));
         }
         let values = if header.is_dictionary { 0 } else { header.values };
-        self.values = self.values.checked_sub(values).ok_or_else(|| wrong("too many values for one read"))?;
+        self.values = self.values.checked_sub(values).ok_or_else(|| invalid("too many values for one read"))?;
         Ok(at.saturating_add(header.len as u64).saturating_add(header.compressed))
     }
 }

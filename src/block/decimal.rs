@@ -11,7 +11,7 @@ const MAX_SCALE: usize = 18;
 const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 
 /// Largest unscaled integer accepted, so that multiplying by the divisor never overflows.
-const MAX_WHOLE: i64 = 1 << 62;
+const MAX_INTEGER: i64 = 1 << 62;
 
 /// Adding and then subtracting this rounds a double below 2⁵¹ to an integer, without a call into libm.
 const ROUNDER: f64 = 6_755_399_441_055_744.0;
@@ -45,7 +45,7 @@ impl Decimal {
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
 pub fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     let from = out.len();
-    let scale = if whole(values, out) { Some(0) } else { scaled(values, out, from) };
+    let scale = if try_integers(values, out) { Some(0) } else { try_scaled(values, out, from) };
     let Some(scale) = scale else {
         out.truncate(from);
         return None;
@@ -55,10 +55,10 @@ pub fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
 }
 
 /// The common case: all values are integers.
-fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
+fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
     for &v in values {
         let n = v as i64;
-        if (n as f64).to_bits() != v.to_bits() || n.unsigned_abs() > MAX_WHOLE as u64 {
+        if (n as f64).to_bits() != v.to_bits() || n.unsigned_abs() > MAX_INTEGER as u64 {
             return false;
         }
         out.push(n);
@@ -67,7 +67,7 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
 }
 
 /// Finds the smallest scale that fits all values, then scales all of them with it.
-fn scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> {
+fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> {
     let mut scale = 1;
     for &v in values {
         while at_scale(v, scale).is_none() {
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_out_scale_and_divisor() {
+    fn factors_out_scale_and_divisor() {
         let of = |scale, mul, n: &[i64]| Some((Decimal { scale, mul }, n.to_vec()));
         assert_eq!(round_trip(&[4096.0, 8192.0, -4096.0]), of(0, 4096, &[1, 2, -1]));
         assert_eq!(round_trip(&[0.25, 1.5]), of(2, 25, &[1, 6]));
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_what_is_no_decimal() {
+    fn rejects_values_without_an_exact_decimal_form() {
         for v in [f64::NAN, f64::INFINITY, -0.0, 1e300, 5e-324, 9.3e18, 1e-19] {
             assert_eq!(round_trip(&[1.5, v]), None, "{v}");
             assert_eq!(round_trip(&[v]), None, "{v}");
@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gives_back_the_same_bits_or_nothing(bits in proptest::collection::vec(any::<u64>(), 0..20)) {
+        fn round_trips_exactly_or_returns_none(bits in proptest::collection::vec(any::<u64>(), 0..20)) {
             round_trip(&bits.into_iter().map(f64::from_bits).collect::<Vec<_>>());
         }
 

@@ -80,14 +80,14 @@ impl<'a> DeltaReader<'a> {
             self.unpack(self.left + n)?;
             let deltas = &self.decoded;
             if n < deltas.len() {
-                self.add_up();
+                self.prefix_sum();
                 self.at = n;
                 return Ok(());
             }
             // Only the miniblock's last value is needed, and a plain sum is several times faster than a prefix sum.
             let sum = deltas.iter().fold(0i64, |sum, delta| sum.wrapping_add(*delta));
-            let least = self.min_delta.wrapping_mul(deltas.len() as i64);
-            self.last = self.last.wrapping_add(least).wrapping_add(sum);
+            let min_sum = self.min_delta.wrapping_mul(deltas.len() as i64);
+            self.last = self.last.wrapping_add(min_sum).wrapping_add(sum);
             (self.at, n) = (deltas.len(), n - deltas.len());
         }
         Ok(())
@@ -102,12 +102,12 @@ impl<'a> DeltaReader<'a> {
     /// Decodes the next miniblock; `left` is the number of values remaining in the page.
     fn decode(&mut self, left: usize) -> Result<(), String> {
         self.unpack(left)?;
-        self.add_up();
+        self.prefix_sum();
         Ok(())
     }
 
     /// Converts the deltas of a miniblock to values, in place.
-    fn add_up(&mut self) {
+    fn prefix_sum(&mut self) {
         let (mut last, min) = (self.last, self.min_delta);
         for value in &mut self.decoded {
             last = last.wrapping_add(min.wrapping_add(*value));
@@ -135,7 +135,7 @@ impl<'a> DeltaReader<'a> {
         if width > 64 {
             return Err(format!("invalid bit width {width}"));
         }
-        let whole = self.miniblock / 8 * usize::from(width);
+        let padded_len = self.miniblock / 8 * usize::from(width);
         let count = self.miniblock.min(left);
         // The last miniblock may be unpadded.
         let used = (count * usize::from(width)).div_ceil(8);
@@ -146,7 +146,7 @@ impl<'a> DeltaReader<'a> {
         self.at = 0;
         // Pass the following bytes too, because values are loaded a word at a time.
         unpack(self.bytes, usize::from(width), &mut self.decoded);
-        self.bytes = &self.bytes[whole.min(self.bytes.len())..];
+        self.bytes = &self.bytes[padded_len.min(self.bytes.len())..];
         Ok(())
     }
 
@@ -256,10 +256,10 @@ mod tests {
         pages.get_next_page().unwrap().unwrap().buffer().to_vec()
     }
 
-    fn decoded(bytes: &[u8], pieces: &[usize]) -> Result<Vec<i64>, String> {
+    fn decoded(bytes: &[u8], batch_sizes: &[usize]) -> Result<Vec<i64>, String> {
         let mut reader = DeltaReader::new(bytes)?;
         let mut out = Vec::new();
-        for n in pieces {
+        for n in batch_sizes {
             reader.take(*n, |values| out.extend_from_slice(values))?;
         }
         Ok(out)
@@ -323,7 +323,7 @@ mod tests {
         }
 
         #[test]
-        fn survives_cut_bytes(values in prop::collection::vec(any::<i32>(), 1..300), cut in 0usize..2000) {
+        fn survives_truncated_input(values in prop::collection::vec(any::<i32>(), 1..300), cut in 0usize..2000) {
             let values: Vec<i64> = values.into_iter().map(i64::from).collect();
             let mut bytes = encoded(&values);
             bytes.truncate(cut);

@@ -19,7 +19,7 @@ pub(crate) const HISTOGRAM_COLUMNS: [&str; 4] = ["series_id", "min_ts", "max_ts"
 
 /// The scalar columns of a row group.
 #[derive(Debug, Default)]
-pub(crate) struct Directory {
+pub(crate) struct RowDirectory {
     series: Vec<u32>,
     timeline: Vec<u32>,
     min_ts: Vec<i64>,
@@ -30,28 +30,29 @@ pub(crate) struct Directory {
 
 /// A row that matches a selection.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hit {
+pub(crate) struct RowHit {
     /// Row within the row group.
     pub(crate) row: u32,
     /// Index of the row's series among the selected series.
-    pub(crate) at: usize,
+    pub(crate) series_index: usize,
     pub(crate) timeline: u32,
     /// First and last timestamp of the row.
     pub(crate) span: TimeRange,
     pub(crate) decimal: Option<Decimal>,
 }
 
-impl Directory {
+impl RowDirectory {
     /// Validates and appends the rows of a batch.
     pub(crate) fn extend(&mut self, batch: &RecordBatch) -> Result<(), String> {
         let from = self.series.len();
         let ids = |name: &str| {
-            let values = required(batch, name)?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong(name))?.values();
-            values.iter().map(|n| u32::try_from(*n).map_err(|_| wrong(name))).collect::<Result<Vec<_>, _>>()
+            let values =
+                required(batch, name)?.as_primitive_opt::<Int32Type>().ok_or_else(|| invalid_column(name))?.values();
+            values.iter().map(|n| u32::try_from(*n).map_err(|_| invalid_column(name))).collect::<Result<Vec<_>, _>>()
         };
         let times = |name: &str| {
             let values = required(batch, name)?.as_primitive_opt::<TimestampMillisecondType>();
-            Ok::<_, String>(values.ok_or_else(|| wrong(name))?.values().to_vec())
+            Ok::<_, String>(values.ok_or_else(|| invalid_column(name))?.values().to_vec())
         };
         self.series.extend(ids("series_id")?);
         self.timeline.extend(ids("timeline_id")?);
@@ -61,8 +62,8 @@ impl Directory {
             return Err("series_id is not strictly ascending".into());
         }
         let Some(scale) = batch.column_by_name("scale") else { return Ok(()) };
-        let scale = scale.as_primitive_opt::<Int8Type>().ok_or_else(|| wrong("scale"))?;
-        let mul = column(batch, "mul")?.as_primitive_opt::<Int64Type>().ok_or_else(|| wrong("mul"))?;
+        let scale = scale.as_primitive_opt::<Int8Type>().ok_or_else(|| invalid_column("scale"))?;
+        let mul = column(batch, "mul")?.as_primitive_opt::<Int64Type>().ok_or_else(|| invalid_column("mul"))?;
         for i in 0..scale.len() {
             self.decimal.push(match (scale.is_valid(i), mul.is_valid(i)) {
                 (false, false) => None,
@@ -77,7 +78,7 @@ impl Directory {
     }
 
     /// Returns the rows of the series in `wanted` (ascending) that may have a sample in `range`.
-    pub(crate) fn hits(&self, wanted: &[u32], range: TimeRange) -> Vec<Hit> {
+    pub(crate) fn hits(&self, wanted: &[u32], range: TimeRange) -> Vec<RowHit> {
         let mut hits = Vec::new();
         let (Some(first), Some(last)) = (self.series.first(), self.series.last()) else { return hits };
         let from = wanted.partition_point(|id| id < first);
@@ -87,7 +88,7 @@ impl Directory {
             let span = TimeRange::new(self.min_ts[row], self.max_ts[row]);
             if self.series[row] == *id && range.overlaps(&span) {
                 let decimal = self.decimal.get(row).copied().flatten();
-                hits.push(Hit { row: row as u32, at, timeline: self.timeline[row], span, decimal });
+                hits.push(RowHit { row: row as u32, series_index: at, timeline: self.timeline[row], span, decimal });
             }
         }
         hits
@@ -105,9 +106,9 @@ fn column<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String
 }
 
 fn required<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String> {
-    column(batch, name).and_then(|c| if c.null_count() > 0 { Err(wrong(name)) } else { Ok(c) })
+    column(batch, name).and_then(|c| if c.null_count() > 0 { Err(invalid_column(name)) } else { Ok(c) })
 }
 
-fn wrong(name: &str) -> String {
+fn invalid_column(name: &str) -> String {
     format!("column {name} has the wrong type, nulls or negative numbers")
 }

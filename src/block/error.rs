@@ -12,10 +12,7 @@ use crate::error::{HasKind, Kind};
 pub enum Error {
     /// A file is malformed.
     #[error("read block file {path}: {what}")]
-    Corrupt {
-        path: String,
-        what: String,
-    },
+    Corrupt { path: String, what: String },
     /// The object store failed.
     #[error("fetch block file {path}: {source}")]
     Store {
@@ -25,10 +22,7 @@ pub enum Error {
     },
     /// The writer received series or timestamps out of order, or invalid options.
     #[error("write block {block}: {what}")]
-    Input {
-        block: String,
-        what: String,
-    },
+    Input { block: String, what: String },
     /// The Parquet encoder failed.
     #[error("encode block {block}")]
     Encode {

@@ -24,7 +24,7 @@ use parquet::file::page_index::offset_index::PageLocation;
 use super::claims;
 use super::reader::FileRef;
 use super::schema::{VERSION, VERSION_KEY};
-use super::sparse::{self, Sparse};
+use super::sparse::{self, SparseFile};
 use super::{Error, Result};
 
 /// Number of bytes fetched from the end of a file in the first attempt to read the footer and page index.
@@ -48,7 +48,7 @@ impl OpenFile {
         let mut tail = TAIL_BYTES.min(file.size);
         loop {
             let bytes = fetch(&*store, &file, file.size - tail..file.size).await?;
-            match guard(&file, || parse_footer(&bytes, file.size))? {
+            match catch_decoder_panic(&file, || parse_footer(&bytes, file.size))? {
                 Ok(metadata) => return Ok(Self { store, file, metadata }),
                 Err(ParquetError::NeedMoreData(want)) if want as u64 > tail && want as u64 <= file.size => {
                     tail = want as u64;
@@ -59,10 +59,11 @@ impl OpenFile {
     }
 
     /// Fetches the entire file and parses its footer.
-    pub(crate) async fn open_whole(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<(Self, Sparse)> {
+    pub(crate) async fn open_fully_fetched(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<(Self, SparseFile)> {
         let bytes = fetch(&*store, &file, 0..file.size).await?;
-        let metadata = guard(&file, || parse_footer(&bytes, file.size))?.map_err(|e| corrupt(&file, e))?;
-        let whole = Sparse::new(file.size, vec![(0, bytes)]);
+        let metadata =
+            catch_decoder_panic(&file, || parse_footer(&bytes, file.size))?.map_err(|e| corrupt(&file, e))?;
+        let whole = SparseFile::new(file.size, vec![(0, bytes)]);
         Ok((Self { store, file, metadata }, whole))
     }
 
@@ -86,8 +87,8 @@ impl OpenFile {
     }
 
     /// Builds an [`Error::Corrupt`] for this file.
-    pub(crate) fn corrupt(&self, what: impl ToString) -> Error {
-        corrupt(&self.file, what)
+    pub(crate) fn corrupt(&self, reason: impl ToString) -> Error {
+        corrupt(&self.file, reason)
     }
 
     /// Heap bytes held by the footer.
@@ -96,7 +97,13 @@ impl OpenFile {
     }
 
     /// Appends to `byte_ranges` the ranges that hold `rows` (ascending) of `columns` in a row group.
-    pub(crate) fn ranges(&self, group: usize, columns: &[&str], rows: &Rows, want: &mut Vec<Range<u64>>) -> Result<()> {
+    pub(crate) fn ranges(
+        &self,
+        group: usize,
+        columns: &[&str],
+        rows: &RowSet,
+        byte_ranges: &mut Vec<Range<u64>>,
+    ) -> Result<()> {
         let metadata = self.footer().row_group(group);
         let index = self.footer().page_index_for_row_group(group);
         for (i, chunk) in metadata.columns().iter().enumerate() {
@@ -110,17 +117,17 @@ impl OpenFile {
             };
             let end = start.saturating_add(len);
             match (index.offset_index(i), rows) {
-                (Some(pages), Rows::Some(rows)) => {
+                (Some(pages), RowSet::Some(rows)) => {
                     let pages = pages.page_locations();
                     if let Some(first) = pages.first().map(|p| p.offset.max(0) as u64).filter(|f| *f > start) {
-                        want.push(start..first);
+                        byte_ranges.push(start..first);
                     }
-                    pages_of(pages, rows, want);
+                    page_ranges(pages, rows, byte_ranges);
                 }
-                _ => want.push(start..end),
+                _ => byte_ranges.push(start..end),
             }
         }
-        match want.iter().find(|r| r.start >= r.end || r.end > self.file.size) {
+        match byte_ranges.iter().find(|r| r.start >= r.end || r.end > self.file.size) {
             Some(r) => Err(self.corrupt(format!("page at {}..{} is not in the file", r.start, r.end))),
             None => Ok(()),
         }
@@ -136,7 +143,7 @@ impl OpenFile {
     }
 
     /// Fetches byte ranges, coalescing those that are close together.
-    pub(crate) async fn fetch(&self, mut want: Vec<Range<u64>>) -> Result<Sparse> {
+    pub(crate) async fn fetch(&self, mut want: Vec<Range<u64>>) -> Result<SparseFile> {
         want.sort_unstable_by_key(|r| r.start);
         let mut merged: Vec<Range<u64>> = Vec::new();
         for range in want {
@@ -154,16 +161,16 @@ impl OpenFile {
             [one] => vec![fetch(&*self.store, &self.file, one.clone()).await?],
             all => self.store.get_ranges(path, all).await.map_err(|source| store_error(&self.file, source))?,
         };
-        Ok(Sparse::new(self.file.size, ranges.iter().map(|r| r.start).zip(parts).collect()))
+        Ok(SparseFile::new(self.file.size, ranges.iter().map(|r| r.start).zip(parts).collect()))
     }
 
     /// Decodes `rows` of `columns` in a row group and passes each batch to `each`, whose errors count as corruption.
     pub(crate) fn decode(
         &self,
-        bytes: &Sparse,
+        bytes: &SparseFile,
         group: usize,
         columns: &[&str],
-        rows: &Rows,
+        rows: &RowSet,
         mut each: impl FnMut(&RecordBatch) -> std::result::Result<(), String>,
     ) -> Result<()> {
         let run = || -> std::result::Result<usize, String> {
@@ -185,7 +192,7 @@ impl OpenFile {
             }
             Ok(decoded)
         };
-        let decoded = guard(&self.file, run)?.map_err(|what| self.corrupt(what))?;
+        let decoded = catch_decoder_panic(&self.file, run)?.map_err(|reason| self.corrupt(reason))?;
         let wanted = rows.len(self.rows(group));
         if decoded != wanted {
             return Err(self.corrupt(format!("row group {group} gave {decoded} of {wanted} rows of {columns:?}")));
@@ -195,12 +202,12 @@ impl OpenFile {
 }
 
 /// Appends to `byte_ranges` the ranges of the pages that hold `rows` (ascending).
-fn pages_of(pages: &[PageLocation], mut rows: &[u32], want: &mut Vec<Range<u64>>) {
+fn page_ranges(pages: &[PageLocation], mut rows: &[u32], byte_ranges: &mut Vec<Range<u64>>) {
     while let Some(row) = rows.first() {
         let after = pages.partition_point(|page| page.first_row_index <= i64::from(*row));
         if let Some(page) = after.checked_sub(1).and_then(|at| pages.get(at)) {
             let start = page.offset.max(0) as u64;
-            want.push(start..start.saturating_add(page.compressed_page_size.max(0) as u64));
+            byte_ranges.push(start..start.saturating_add(page.compressed_page_size.max(0) as u64));
         }
         let next = pages.get(after).map_or(i64::MAX, |page| page.first_row_index);
         // Advance by at least one row, even if the offset index is corrupt.
@@ -210,24 +217,24 @@ fn pages_of(pages: &[PageLocation], mut rows: &[u32], want: &mut Vec<Range<u64>>
 
 /// A selection of rows in one row group.
 #[derive(Debug, Clone)]
-pub(crate) enum Rows {
+pub(crate) enum RowSet {
     All,
     /// Row numbers in ascending order.
     Some(Vec<u32>),
 }
 
-impl Rows {
-    fn len(&self, of: usize) -> usize {
+impl RowSet {
+    fn len(&self, total_rows: usize) -> usize {
         match self {
-            Self::All => of,
+            Self::All => total_rows,
             Self::Some(rows) => rows.len(),
         }
     }
 
     /// Returns `None` if all rows are selected.
-    pub(super) fn selection(&self, of: usize) -> Option<RowSelection> {
+    pub(super) fn selection(&self, total_rows: usize) -> Option<RowSelection> {
         let Self::Some(rows) = self else { return None };
-        if rows.len() == of {
+        if rows.len() == total_rows {
             return None;
         }
         let (mut selectors, mut at) = (Vec::<RowSelector>::new(), 0usize);
@@ -243,8 +250,8 @@ impl Rows {
             }
             at = row + 1;
         }
-        if at < of {
-            selectors.push(RowSelector::skip(of - at));
+        if at < total_rows {
+            selectors.push(RowSelector::skip(total_rows - at));
         }
         Some(RowSelection::from(selectors))
     }
@@ -291,14 +298,14 @@ fn store_error(file: &FileRef, source: object_store::Error) -> Error {
     Error::Store { path: file.path.to_string(), source }
 }
 
-fn corrupt(file: &FileRef, what: impl ToString) -> Error {
-    Error::Corrupt { path: file.path.to_string(), what: what.to_string() }
+fn corrupt(file: &FileRef, reason: impl ToString) -> Error {
+    Error::Corrupt { path: file.path.to_string(), what: reason.to_string() }
 }
 
 /// Runs a decoder and converts a panic to an error: corrupt pages can trigger assertions in the `parquet` crate.
-fn guard<T>(file: &FileRef, run: impl FnOnce() -> T) -> Result<T> {
+fn catch_decoder_panic<T>(file: &FileRef, run: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let what = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        corrupt(file, format!("decoder panicked: {}", what.unwrap_or("no reason given")))
+        let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        corrupt(file, format!("decoder panicked: {}", reason.unwrap_or("no reason given")))
     })
 }

@@ -125,7 +125,10 @@ fn spans(histograms: &[Arc<Histogram>], of: fn(&Histogram) -> &Vec<Span>) -> Res
 
 /// Decodes the histograms of a batch, one list per row.
 pub(crate) fn decode(batch: &RecordBatch) -> std::result::Result<Vec<Vec<Arc<Histogram>>>, String> {
-    let lists = batch.column_by_name("histogram").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column histogram")?;
+    let lists = batch
+        .column_by_name("histogram")
+        .and_then(|c| c.as_list_opt::<i32>())
+        .ok_or("missing list column histogram")?;
     let reader = StructReader::new(lists.values().as_struct_opt().ok_or("column histogram has no structs")?)?;
     let offsets = lists.value_offsets();
     let rows = offsets.windows(2).map(|w| (w[0] as usize..w[1] as usize).map(|i| reader.histogram(i)).collect());
@@ -134,7 +137,8 @@ pub(crate) fn decode(batch: &RecordBatch) -> std::result::Result<Vec<Vec<Arc<His
 
 /// Decodes the start timestamps of a batch, one list per row. 0 marks a sample without one; a row without any is empty.
 pub(crate) fn decode_created(batch: &RecordBatch) -> std::result::Result<Vec<Vec<i64>>, String> {
-    let lists = batch.column_by_name("created").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column created")?;
+    let lists =
+        batch.column_by_name("created").and_then(|c| c.as_list_opt::<i32>()).ok_or("missing list column created")?;
     let values =
         lists.values().as_primitive_opt::<TimestampMillisecondType>().ok_or("column created has no timestamps")?;
     let offsets = lists.value_offsets();
@@ -158,21 +162,24 @@ impl<'a> StructReader<'a> {
             let found = of.column_by_name(name).filter(|c| c.null_count() == 0);
             found.ok_or_else(|| format!("histogram field {name} is missing or contains nulls"))
         };
-        let wrong = |name: &str| format!("histogram field {name} has the wrong type");
+        let wrong_type = |name: &str| format!("histogram field {name} has the wrong type");
         let double = |name: &str| {
-            let found = column(name)?.as_primitive_opt::<Float64Type>().ok_or_else(|| wrong(name))?;
+            let found = column(name)?.as_primitive_opt::<Float64Type>().ok_or_else(|| wrong_type(name))?;
             Ok::<_, String>(&**found.values())
         };
         let list = |name: &str, element: fn(&DataType) -> bool| {
             let found = column(name)?.as_list_opt::<i32>().filter(|l| element(l.values().data_type()));
-            found.filter(|l| l.values().null_count() == 0).ok_or_else(|| wrong(name))
+            found.filter(|l| l.values().null_count() == 0).ok_or_else(|| wrong_type(name))
         };
         let spans = |name: &str| list(name, |t| matches!(t, DataType::Struct(f) if f.len() == 2));
         let floats = |name: &str| list(name, |t| *t == DataType::Float64);
         Ok(Self {
-            integer: column("integer")?.as_boolean_opt().ok_or_else(|| wrong("integer"))?,
-            schema: column("schema")?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong("schema"))?.values(),
-            hint: column("reset_hint")?.as_primitive_opt::<Int8Type>().ok_or_else(|| wrong("reset_hint"))?.values(),
+            integer: column("integer")?.as_boolean_opt().ok_or_else(|| wrong_type("integer"))?,
+            schema: column("schema")?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong_type("schema"))?.values(),
+            hint: column("reset_hint")?
+                .as_primitive_opt::<Int8Type>()
+                .ok_or_else(|| wrong_type("reset_hint"))?
+                .values(),
             doubles: [double("zero_threshold")?, double("zero_count")?, double("count")?, double("sum")?],
             spans: [spans("positive_spans")?, spans("negative_spans")?],
             counts: [floats("positive")?, floats("negative")?, floats("custom_values")?],

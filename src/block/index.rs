@@ -16,13 +16,13 @@ use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
 
 /// A table of interned strings.
 #[derive(Default)]
-struct Symbols {
+struct BlockSymbols {
     text: String,
     ends: Vec<u32>,
     table: HashTable<u32>,
 }
 
-impl Symbols {
+impl BlockSymbols {
     fn get(&self, symbol: u32) -> &str {
         let i = symbol as usize;
         let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
@@ -62,7 +62,7 @@ fn hash(text: &str) -> u64 {
 /// All series of a block.
 #[derive(Default)]
 pub(crate) struct SeriesIndex {
-    symbols: Symbols,
+    symbols: BlockSymbols,
     /// The `(name, value)` symbols of all rows, concatenated.
     pairs: Vec<(u32, u32)>,
     /// End of each row in `pairs`.
@@ -199,7 +199,7 @@ impl SeriesIndex {
         let mut tests = Vec::with_capacity(others.len());
         for matcher in others {
             match self.symbols.find(&matcher.name) {
-                Some(name) => tests.push(Test::new(matcher, name, self.symbols.ends.len())),
+                Some(name) => tests.push(MemoMatcher::new(matcher, name, self.symbols.ends.len())),
                 None if matcher.matches_empty() => {}
                 None => return,
             }
@@ -242,25 +242,25 @@ impl SeriesIndex {
 }
 
 /// A matcher that evaluates each distinct label value only once.
-struct Test<'a> {
+struct MemoMatcher<'a> {
     matcher: &'a Matcher,
     name: u32,
-    absent: bool,
+    matches_absent: bool,
     /// Result per symbol: 0 = not evaluated, 1 = no match, 2 = match.
-    known: Vec<u8>,
+    results: Vec<u8>,
 }
 
-impl<'a> Test<'a> {
+impl<'a> MemoMatcher<'a> {
     fn new(matcher: &'a Matcher, name: u32, symbols: usize) -> Self {
-        Self { matcher, name, absent: matcher.matches_empty(), known: vec![0; symbols] }
+        Self { matcher, name, matches_absent: matcher.matches_empty(), results: vec![0; symbols] }
     }
 
-    fn passes(&mut self, value: Option<u32>, symbols: &Symbols) -> bool {
-        let Some(value) = value else { return self.absent };
-        let known = &mut self.known[value as usize];
-        if *known == 0 {
-            *known = 1 + u8::from(self.matcher.matches(symbols.get(value)));
+    fn passes(&mut self, value: Option<u32>, symbols: &BlockSymbols) -> bool {
+        let Some(value) = value else { return self.matches_absent };
+        let results = &mut self.results[value as usize];
+        if *results == 0 {
+            *results = 1 + u8::from(self.matcher.matches(symbols.get(value)));
         }
-        *known == 2
+        *results == 2
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 /// The meaning of each definition level. An empty list, which is never written, would be one below the lowest element
 /// level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Shape {
+pub(super) struct ListShape {
     /// Bit width of a level.
     width: usize,
     null_list: Option<u8>,
@@ -20,7 +20,7 @@ pub(super) struct Shape {
     value: u8,
 }
 
-impl Shape {
+impl ListShape {
     /// Optional lists of optional elements.
     pub(super) const OPTIONAL: Self = Self { width: 2, null_list: Some(0), null_element: Some(2), value: 3 };
     /// Required lists of required elements.
@@ -28,7 +28,7 @@ impl Shape {
 }
 
 /// Reads a sequence of levels as runs of equal values.
-struct Runs<'a> {
+struct LevelRuns<'a> {
     bytes: &'a [u8],
     width: usize,
     level: u8,
@@ -40,7 +40,7 @@ struct Runs<'a> {
     packed_left: usize,
 }
 
-impl<'a> Runs<'a> {
+impl<'a> LevelRuns<'a> {
     fn new(bytes: &'a [u8], width: usize) -> Self {
         Self { bytes, width, level: 0, left: 0, packed: &[], packed_at: 0, packed_left: 0 }
     }
@@ -96,7 +96,7 @@ impl<'a> Runs<'a> {
 
 /// A row of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Row {
+pub(super) enum ListRow {
     Null,
     List {
         /// Number of elements, including nulls.
@@ -108,9 +108,9 @@ pub(super) enum Row {
 
 /// A cursor over the rows of a page.
 pub(super) struct ListRows<'a> {
-    shape: Shape,
-    rep: Runs<'a>,
-    def: Runs<'a>,
+    shape: ListShape,
+    rep: LevelRuns<'a>,
+    def: LevelRuns<'a>,
     /// Number of unread levels.
     left: usize,
     /// Ascending ranges of the null elements in the last row read.
@@ -119,14 +119,14 @@ pub(super) struct ListRows<'a> {
 
 impl<'a> ListRows<'a> {
     /// Splits `page` into a cursor over its `levels` levels and the value bytes that follow them.
-    pub(super) fn new(page: &'a [u8], levels: usize, shape: Shape) -> Result<(Self, &'a [u8]), String> {
-        let (rep, page) = sized(page)?;
-        let (def, values) = sized(page)?;
-        let (rep, def) = (Runs::new(rep, 1), Runs::new(def, shape.width));
+    pub(super) fn new(page: &'a [u8], levels: usize, shape: ListShape) -> Result<(Self, &'a [u8]), String> {
+        let (rep, page) = length_prefixed(page)?;
+        let (def, values) = length_prefixed(page)?;
+        let (rep, def) = (LevelRuns::new(rep, 1), LevelRuns::new(def, shape.width));
         Ok((Self { shape, rep, def, left: levels, nulls: Vec::new() }, values))
     }
 
-    pub(super) fn next(&mut self) -> Result<Row, String> {
+    pub(super) fn next(&mut self) -> Result<ListRow, String> {
         self.nulls.clear();
         if self.left == 0 {
             return Err("a page has fewer rows than the offset index declares".into());
@@ -141,7 +141,7 @@ impl<'a> ListRows<'a> {
             self.def.left -= 1;
             self.left -= 1;
             return match self.left == 0 || self.rep.peek()?.0 == 0 {
-                true => Ok(Row::Null),
+                true => Ok(ListRow::Null),
                 false => Err("a null list has elements".into()),
             };
         }
@@ -172,7 +172,7 @@ impl<'a> ListRows<'a> {
                 (other, _) => return Err(format!("invalid repetition level {other}")),
             }
         }
-        Ok(Row::List { len, values })
+        Ok(ListRow::List { len, values })
     }
 
     fn push_nulls(&mut self, found: Range<usize>) {
@@ -184,7 +184,7 @@ impl<'a> ListRows<'a> {
 }
 
 /// Splits off a field with a four-byte length prefix; returns the field and the remainder.
-fn sized(bytes: &[u8]) -> Result<(&[u8], &[u8]), String> {
+fn length_prefixed(bytes: &[u8]) -> Result<(&[u8], &[u8]), String> {
     let (len, rest) = bytes.split_first_chunk().ok_or("truncated levels")?;
     rest.split_at_checked(u32::from_le_bytes(*len) as usize).ok_or_else(|| "truncated levels".into())
 }
@@ -196,8 +196,8 @@ mod tests {
     use super::*;
 
     fn page(rep: &[u8], def: &[u8]) -> Vec<u8> {
-        let sized = |b: &[u8]| [&(b.len() as u32).to_le_bytes()[..], b].concat();
-        [sized(rep), sized(def), vec![7]].concat()
+        let length_prefixed = |b: &[u8]| [&(b.len() as u32).to_le_bytes()[..], b].concat();
+        [length_prefixed(rep), length_prefixed(def), vec![7]].concat()
     }
 
     #[test]
@@ -207,24 +207,24 @@ mod tests {
         let def = [0b11, 0b0011_1011, 2 << 1, 3];
         // The packed group of definition levels is 3 2 3 0 plus padding; the level count limits how much is read.
         let bytes = page(&rep, &[0b11, 0b0011_1011, 0b1111, def[2], def[3]]);
-        let (mut rows, values) = ListRows::new(&bytes, 6, Shape::OPTIONAL).unwrap();
-        assert_eq!(rows.next(), Ok(Row::List { len: 3, values: 2 }));
+        let (mut rows, values) = ListRows::new(&bytes, 6, ListShape::OPTIONAL).unwrap();
+        assert_eq!(rows.next(), Ok(ListRow::List { len: 3, values: 2 }));
         assert_eq!(rows.nulls.first(), Some(&(1..2)));
-        assert_eq!(rows.next(), Ok(Row::Null));
-        assert_eq!(rows.next(), Ok(Row::List { len: 2, values: 2 }));
+        assert_eq!(rows.next(), Ok(ListRow::Null));
+        assert_eq!(rows.next(), Ok(ListRow::List { len: 2, values: 2 }));
         assert!(rows.nulls.is_empty());
         assert!(rows.next().is_err());
         assert_eq!(values, [7]);
     }
 
     #[test]
-    fn refuses_levels_that_cannot_be() {
-        let first = |rep: &[u8], def: &[u8]| ListRows::new(&page(rep, def), 8, Shape::OPTIONAL).unwrap().0.next();
+    fn rejects_invalid_levels() {
+        let first = |rep: &[u8], def: &[u8]| ListRows::new(&page(rep, def), 8, ListShape::OPTIONAL).unwrap().0.next();
         assert!(first(&[16, 1], &[16, 3]).is_err(), "a page that begins within a row");
         assert!(first(&[2, 0, 14, 1], &[16, 1]).is_err(), "an empty list");
         assert!(first(&[2, 0, 14, 1], &[2, 0, 14, 3]).is_err(), "a null list with elements");
         assert!(first(&[2, 0, 14, 1], &[2, 3]).is_err(), "too few levels");
-        assert_eq!(first(&[2, 0, 14, 1], &[16, 3]), Ok(Row::List { len: 8, values: 8 }));
+        assert_eq!(first(&[2, 0, 14, 1], &[16, 3]), Ok(ListRow::List { len: 8, values: 8 }));
     }
 
     proptest! {
@@ -232,7 +232,7 @@ mod tests {
         fn survives_any_bytes(
             bytes in prop::collection::vec(any::<u8>(), 0..100),
             levels in 0usize..10_000,
-            shape in prop::sample::select(vec![Shape::OPTIONAL, Shape::REQUIRED]),
+            shape in prop::sample::select(vec![ListShape::OPTIONAL, ListShape::REQUIRED]),
         ) {
             if let Ok((mut rows, _)) = ListRows::new(&bytes, levels, shape) {
                 while rows.next().is_ok() {}

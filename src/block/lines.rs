@@ -11,16 +11,16 @@ use hashbrown::HashMap;
 
 use super::Result;
 use super::claims::MAX_VALUES;
-use super::fetch::{OpenFile, Rows};
-use super::pages::{ListColumn, Lists};
+use super::fetch::{OpenFile, RowSet};
+use super::pages::{ListColumn, ListKind};
 use super::reader::{BlockReader, no_timelines};
 use crate::model::Sight;
 
 /// Timeline views by timeline id.
-pub(super) type Lines = HashMap<u32, Line>;
+pub(super) type TimelineViews = HashMap<u32, TimelineView>;
 
 /// The part of a timeline that a query reads.
-pub(super) struct Line {
+pub(super) struct TimelineView {
     /// Number of timestamps in the full timeline.
     pub(super) len: usize,
     /// Ascending index ranges of the selected timestamps.
@@ -29,7 +29,7 @@ pub(super) struct Line {
     pub(super) timestamps: Arc<Vec<i64>>,
 }
 
-impl Line {
+impl TimelineView {
     fn new(all: Vec<i64>, sight: &Sight) -> Self {
         let (len, runs) = (all.len(), sight.runs(&all));
         let timestamps = match &*runs {
@@ -50,18 +50,23 @@ impl Line {
 
 impl BlockReader {
     /// Reads the timelines with the given ids, which the rows of `referrer` refer to.
-    pub(super) async fn read_lines(&self, of: &OpenFile, mut ids: Vec<u32>, sight: &Sight) -> Result<Lines> {
+    pub(super) async fn read_timelines(
+        &self,
+        referrer: &OpenFile,
+        mut ids: Vec<u32>,
+        sight: &Sight,
+    ) -> Result<TimelineViews> {
         ids.sort_unstable();
         ids.dedup();
-        let mut out = Lines::with_capacity(ids.len());
+        let mut out = TimelineViews::with_capacity(ids.len());
         let Some(last) = ids.last().copied() else { return Ok(out) };
-        let file = self.timelines.as_ref().ok_or_else(|| no_timelines(of))?;
+        let file = self.timelines.as_ref().ok_or_else(|| no_timelines(referrer))?;
         if file.footer().num_row_groups() == 0 || last as usize >= file.rows(0) {
-            return Err(of.corrupt(format!("a row refers to missing timeline {last}")));
+            return Err(referrer.corrupt(format!("a row refers to missing timeline {last}")));
         }
-        let mut want = Vec::new();
-        file.ranges(0, &["ts"], &Rows::Some(ids.clone()), &mut want)?;
-        let bytes = file.fetch(want).await?;
+        let mut byte_ranges = Vec::new();
+        file.ranges(0, &["ts"], &RowSet::Some(ids.clone()), &mut byte_ranges)?;
+        let bytes = file.fetch(byte_ranges).await?;
         let mut left = MAX_VALUES as usize;
         let read = |column: ListColumn| {
             column.read(&bytes, &ids, |i, mut row| {
@@ -69,7 +74,7 @@ impl BlockReader {
                 if !timestamps.is_sorted_by(|a, b| a < b) {
                     return Err("timestamps of a timeline are not strictly ascending".into());
                 }
-                let line = Line::new(timestamps, sight);
+                let line = TimelineView::new(timestamps, sight);
                 // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
                 // already been dropped.
                 left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;
@@ -77,7 +82,7 @@ impl BlockReader {
                 Ok(())
             })
         };
-        ListColumn::new(file, 0, Lists::Timestamps).and_then(read).map_err(|what| file.corrupt(what))?;
+        ListColumn::new(file, 0, ListKind::Timestamps).and_then(read).map_err(|reason| file.corrupt(reason))?;
         Ok(out)
     }
 }

@@ -14,62 +14,62 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Result;
-use super::lines::{Line, Lines};
+use super::lines::{TimelineView, TimelineViews};
 use super::reader::RowsFile;
-use super::select::{Part, Plan};
-use super::sparse::Sparse;
+use super::select::{DecodeTarget, RowGroupPlan};
+use super::sparse::SparseFile;
 use crate::model::{Columns, Labels, TimeRange};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
-const FEWEST: usize = 16;
+const MIN_BATCH_SERIES: usize = 16;
 
-const MOST: usize = 64;
+const MAX_BATCH_SERIES: usize = 64;
 
 /// The pages and timelines that a selection needs from one file.
 pub(crate) struct PackedFile {
     pub(crate) rows: Arc<RowsFile>,
-    pub(crate) plans: Vec<Plan>,
-    pub(crate) bytes: Sparse,
-    pub(super) lines: Lines,
+    pub(crate) plans: Vec<RowGroupPlan>,
+    pub(crate) bytes: SparseFile,
+    pub(super) timelines: TimelineViews,
 }
 
 impl PackedFile {
-    fn decode(&self, part: &mut Part) -> Result<()> {
-        self.plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &self.lines, part))
+    fn decode(&self, target: &mut DecodeTarget) -> Result<()> {
+        self.plans.iter().try_for_each(|plan| plan.decode(&self.rows.file, &self.bytes, &self.timelines, target))
     }
 
     fn heap_bytes(&self) -> usize {
-        let lines: usize = self.lines.values().map(Line::heap_bytes).sum();
-        self.bytes.heap_bytes() + lines + self.plans.iter().map(|p| size_of_val(p.hits())).sum::<usize>()
+        let timelines: usize = self.timelines.values().map(TimelineView::heap_bytes).sum();
+        self.bytes.heap_bytes() + timelines + self.plans.iter().map(|p| size_of_val(p.hits())).sum::<usize>()
     }
 }
 
 /// The encoded samples of the series selected from one block.
-pub(crate) struct Packed {
+pub(crate) struct PackedSelection {
     files: Vec<PackedFile>,
     range: TimeRange,
     /// Number of selected series.
-    wanted: usize,
+    series_count: usize,
     /// Index of the first series of each batch, ascending from 0.
     batches: Vec<usize>,
     /// Bytes of the largest batch once it is decoded.
     largest_batch: usize,
     /// Each batch has its own lock, so decoding blocks only the readers of that batch.
-    open: Mutex<HashMap<usize, Arc<Mutex<Option<Batch>>>>>,
+    open: Mutex<HashMap<usize, Arc<Mutex<Option<DecodedSeriesBatch>>>>>,
     /// Empty buffers for reuse, so that a query over many series allocates only for its first batch.
-    spare: Mutex<Vec<Decoded>>,
+    spare: Mutex<Vec<DecodedSamples>>,
 }
 
 /// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Decoded {
+pub(crate) struct DecodedSamples {
     /// The samples; timestamps are omitted unless `timelines` is empty.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
-    pub(crate) lines: SmallVec<[Arc<Vec<i64>>; 1]>,
+    pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
 }
 
-impl Decoded {
+impl DecodedSamples {
     pub(crate) fn len(&self) -> usize {
         self.columns.values.len()
     }
@@ -79,13 +79,13 @@ impl Decoded {
     }
 
     pub(crate) fn last(&self) -> Option<i64> {
-        let of_lines = || self.lines.iter().rev().find_map(|line| line.last());
+        let of_lines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
         self.columns.timestamps.last().or_else(of_lines).copied()
     }
 
     fn append_to(&self, out: &mut Columns) {
-        for line in &self.lines {
-            out.timestamps.extend_from_slice(line);
+        for timeline in &self.timelines {
+            out.timestamps.extend_from_slice(timeline);
         }
         out.append(&self.columns);
     }
@@ -101,22 +101,29 @@ impl Decoded {
 
     fn clear(&mut self) {
         self.columns.clear();
-        self.lines.clear();
+        self.timelines.clear();
     }
 }
 
-struct Batch {
+struct DecodedSeriesBatch {
     /// An entry becomes `None` once it is consumed.
-    series: Vec<Option<Decoded>>,
+    series: Vec<Option<DecodedSamples>>,
     /// Number of non-empty series not yet consumed.
     left: usize,
 }
 
-impl Packed {
-    pub(crate) fn new(files: Vec<PackedFile>, wanted: usize, range: TimeRange) -> Self {
+impl PackedSelection {
+    pub(crate) fn new(files: Vec<PackedFile>, series_count: usize, range: TimeRange) -> Self {
         let batches = batches(&files);
-        let mut packed =
-            Self { files, range, wanted, batches, largest_batch: 0, open: Mutex::default(), spare: Mutex::default() };
+        let mut packed = Self {
+            files,
+            range,
+            series_count,
+            batches,
+            largest_batch: 0,
+            open: Mutex::default(),
+            spare: Mutex::default(),
+        };
         packed.largest_batch = packed.batch_bytes().into_iter().max().unwrap_or(0);
         packed
     }
@@ -130,9 +137,9 @@ impl Packed {
     fn batch_bytes(&self) -> Vec<usize> {
         let mut bytes = vec![0; self.batches.len()];
         for file in &self.files {
-            for hit in file.plans.iter().flat_map(Plan::hits) {
-                let samples = file.lines.get(&hit.timeline).map_or(0, |line| line.timestamps.len());
-                bytes[self.batch_of(hit.at)] += size_of::<(i64, f64)>() * samples;
+            for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
+                let samples = file.timelines.get(&hit.timeline).map_or(0, |timeline| timeline.timestamps.len());
+                bytes[self.batch_of(hit.series_index)] += size_of::<(i64, f64)>() * samples;
             }
         }
         bytes
@@ -140,9 +147,9 @@ impl Packed {
 
     /// Bounds of the timestamps of each series that may have samples, by position.
     fn spans(&self) -> Vec<Option<TimeRange>> {
-        let mut spans: Vec<Option<TimeRange>> = vec![None; self.wanted];
-        for hit in self.files.iter().flat_map(|f| &f.plans).flat_map(Plan::hits) {
-            let span = spans[hit.at].get_or_insert(hit.span);
+        let mut spans: Vec<Option<TimeRange>> = vec![None; self.series_count];
+        for hit in self.files.iter().flat_map(|f| &f.plans).flat_map(RowGroupPlan::hits) {
+            let span = spans[hit.series_index].get_or_insert(hit.span);
             *span = TimeRange::new(span.start.min(hit.span.start), span.end.max(hit.span.end));
         }
         let clip = |s: TimeRange| TimeRange::new(s.start.max(self.range.start), s.end.min(self.range.end));
@@ -152,19 +159,19 @@ impl Packed {
     fn take(&self, at: usize, out: &mut Columns) -> Result<()> {
         let number = self.batch_of(at);
         let first = self.batches[number];
-        let place = Arc::clone(self.open.lock().entry(number).or_default());
-        let mut batch = place.lock();
+        let slot = Arc::clone(self.open.lock().entry(number).or_default());
+        let mut batch = slot.lock();
         let batch = match &mut *batch {
             Some(batch) => batch,
             empty => {
-                let end = self.batches.get(number + 1).copied().unwrap_or(self.wanted);
+                let end = self.batches.get(number + 1).copied().unwrap_or(self.series_count);
                 let series = self.decode(first..end)?;
                 let left = series.iter().filter(|s| !s.is_empty()).count();
-                empty.insert(Batch { series: series.into_iter().map(Some).collect(), left })
+                empty.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
             }
         };
         // A batch without samples is never dropped: it is small, and would otherwise be decoded once per series.
-        if batch.series[at - first].as_ref().is_some_and(Decoded::is_empty) {
+        if batch.series[at - first].as_ref().is_some_and(DecodedSamples::is_empty) {
             return Ok(());
         }
         let Some(mut samples) = batch.series[at - first].take() else {
@@ -179,37 +186,37 @@ impl Packed {
         samples.move_to(out);
         samples.clear();
         let mut spare = self.spare.lock();
-        if spare.len() < MOST {
+        if spare.len() < MAX_BATCH_SERIES {
             spare.push(samples);
         }
         Ok(())
     }
 
-    fn decode(&self, positions: Range<usize>) -> Result<Vec<Decoded>> {
+    fn decode(&self, positions: Range<usize>) -> Result<Vec<DecodedSamples>> {
         let mut found = self.recycled(positions.len());
         for file in &self.files {
-            if found.iter().all(Decoded::is_empty) {
-                file.decode(&mut Part { positions: positions.clone(), found: &mut found })?;
+            if found.iter().all(DecodedSamples::is_empty) {
+                file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut found })?;
                 continue;
             }
-            let mut others = vec![Decoded::default(); positions.len()];
-            file.decode(&mut Part { positions: positions.clone(), found: &mut others })?;
+            let mut others = vec![DecodedSamples::default(); positions.len()];
+            file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut others })?;
             for (one, other) in found.iter_mut().zip(others).filter(|(_, other)| !other.is_empty()) {
                 let (mut floats, mut histograms) = (Columns::default(), Columns::default());
                 one.append_to(&mut floats);
                 other.append_to(&mut histograms);
-                *one = Decoded { columns: merge(floats, histograms), lines: SmallVec::new() };
+                *one = DecodedSamples { columns: merge(floats, histograms), timelines: SmallVec::new() };
             }
         }
         Ok(found)
     }
 
     /// Returns `n` empty buffers, reusing spare ones where available.
-    fn recycled(&self, n: usize) -> Vec<Decoded> {
+    fn recycled(&self, n: usize) -> Vec<DecodedSamples> {
         let mut spare = self.spare.lock();
         let kept = spare.len().saturating_sub(n);
         let mut series = spare.split_off(kept);
-        series.resize_with(n, Decoded::default);
+        series.resize_with(n, DecodedSamples::default);
         series
     }
 
@@ -227,10 +234,13 @@ fn batches(files: &[PackedFile]) -> Vec<usize> {
     let (mut start, mut last) = (0, None);
     for (number, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
         for (hit, page) in plan.pages(&file.rows.file) {
-            let turned = last.replace((number, page)) != Some((number, page));
+            let new_page = last.replace((number, page)) != Some((number, page));
             // Later row groups hold other slices of the same series.
-            if hit.at > start && (turned && hit.at - start >= FEWEST || hit.at - start >= MOST) {
-                start = hit.at;
+            if hit.series_index > start
+                && (new_page && hit.series_index - start >= MIN_BATCH_SERIES
+                    || hit.series_index - start >= MAX_BATCH_SERIES)
+            {
+                start = hit.series_index;
                 starts.push(start);
             }
         }
@@ -246,13 +256,13 @@ pub struct PackedSeries {
     pub hash: u64,
     /// A time range that contains all of the series' samples.
     pub span: TimeRange,
-    packed: Arc<Packed>,
+    packed: Arc<PackedSelection>,
     at: usize,
 }
 
 impl PackedSeries {
     /// Returns the selected series that may have samples; `identity` maps a series index to its labels and hash.
-    pub(crate) fn all(packed: Packed, identity: impl Fn(usize) -> (Labels, u64)) -> Vec<Self> {
+    pub(crate) fn all(packed: PackedSelection, identity: impl Fn(usize) -> (Labels, u64)) -> Vec<Self> {
         let spans = packed.spans();
         let packed = Arc::new(packed);
         let series = spans.into_iter().enumerate().filter_map(|(at, span)| {

@@ -17,8 +17,8 @@ use zstd::bulk::Decompressor;
 use super::claims::{MAX_PAGE_BYTES, MAX_VALUES};
 use super::delta::DeltaReader;
 use super::fetch::OpenFile;
-use super::levels::{ListRows, Row, Shape};
-use super::sparse::Sparse;
+use super::levels::{ListRow, ListRows, ListShape};
+use super::sparse::SparseFile;
 use super::thrift::PageHeader;
 
 /// Encoding ids from the Parquet specification.
@@ -27,23 +27,23 @@ const RLE: u64 = 3;
 const DELTA_BINARY_PACKED: u64 = 5;
 
 /// Maximum size of the page buffer that a thread retains for reuse.
-const KEPT_BYTES: usize = 4 << 20;
+const MAX_RETAINED_BYTES: usize = 4 << 20;
 
 /// Reusable per-thread state for decompressing pages.
 #[derive(Default)]
-struct Scratch {
+struct PageScratch {
     page: Vec<u8>,
     zstd: Option<Decompressor<'static>>,
 }
 
 thread_local! {
     // Creating a decompressor costs as much as decompressing a small page.
-    static SCRATCH: RefCell<Scratch> = RefCell::default();
+    static SCRATCH: RefCell<PageScratch> = RefCell::default();
 }
 
 /// The list columns that this module decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lists {
+pub(super) enum ListKind {
     /// The `value_i` column.
     Decimals,
     /// The `value_f` column.
@@ -52,9 +52,9 @@ pub(super) enum Lists {
     Timestamps,
 }
 
-impl Lists {
-    pub(super) fn named(name: &str) -> Option<Self> {
-        [Self::Decimals, Self::Doubles, Self::Timestamps].into_iter().find(|lists| lists.name() == name)
+impl ListKind {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        [Self::Decimals, Self::Doubles, Self::Timestamps].into_iter().find(|kind| kind.name() == name)
     }
 
     fn name(self) -> &'static str {
@@ -69,14 +69,14 @@ impl Lists {
         if self == Self::Doubles { PLAIN } else { DELTA_BINARY_PACKED }
     }
 
-    fn shape(self) -> Shape {
-        if self == Self::Timestamps { Shape::REQUIRED } else { Shape::OPTIONAL }
+    fn shape(self) -> ListShape {
+        if self == Self::Timestamps { ListShape::REQUIRED } else { ListShape::OPTIONAL }
     }
 }
 
 /// A cursor over the values of one row.
 pub(super) struct RowValues<'a, 'p> {
-    values: &'a mut Values<'p>,
+    values: &'a mut PageValues<'p>,
     left: usize,
     /// Number of elements, including nulls.
     pub(super) len: usize,
@@ -85,7 +85,7 @@ pub(super) struct RowValues<'a, 'p> {
 }
 
 /// The values of a page.
-enum Values<'p> {
+enum PageValues<'p> {
     Integers(DeltaReader<'p>),
     Doubles(&'p [u8]),
 }
@@ -95,8 +95,8 @@ impl RowValues<'_, '_> {
     pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
         self.count(n)?;
         match self.values {
-            Values::Integers(reader) => reader.skip(n),
-            Values::Doubles(bytes) => doubles(bytes, n).map(drop),
+            PageValues::Integers(reader) => reader.skip(n),
+            PageValues::Doubles(bytes) => doubles(bytes, n).map(drop),
         }
     }
 
@@ -108,8 +108,8 @@ impl RowValues<'_, '_> {
     pub(super) fn take(&mut self, n: usize, out: &mut Vec<f64>, convert: impl Fn(i64) -> f64) -> Result<(), String> {
         self.count(n)?;
         match self.values {
-            Values::Integers(reader) => reader.take(n, |integers| out.extend(integers.iter().map(|i| convert(*i)))),
-            Values::Doubles(bytes) => {
+            PageValues::Integers(reader) => reader.take(n, |integers| out.extend(integers.iter().map(|i| convert(*i)))),
+            PageValues::Doubles(bytes) => {
                 let bytes = doubles(bytes, n)?.as_chunks::<8>().0;
                 out.extend(bytes.iter().map(|b| f64::from_le_bytes(*b)));
                 Ok(())
@@ -119,8 +119,8 @@ impl RowValues<'_, '_> {
 
     /// Returns the remaining values, which must be non-null integers.
     pub(super) fn integers(&mut self) -> Result<Vec<i64>, String> {
-        let Values::Integers(reader) = &mut self.values else { return Err("BUG: not an integer column".into()) };
-        let mut out = Vec::with_capacity(self.left.min(KEPT_BYTES / 8));
+        let PageValues::Integers(reader) = &mut self.values else { return Err("BUG: not an integer column".into()) };
+        let mut out = Vec::with_capacity(self.left.min(MAX_RETAINED_BYTES / 8));
         reader.take(self.left, |integers| out.extend_from_slice(integers))?;
         self.left = 0;
         Ok(out)
@@ -141,15 +141,15 @@ fn doubles<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], String> {
 
 /// A list column of one row group.
 pub(super) struct ListColumn {
-    lists: Lists,
+    kind: ListKind,
     pages: Vec<PageLocation>,
     rows: u32,
     compressed: bool,
 }
 
 impl ListColumn {
-    pub(super) fn new(file: &OpenFile, group: usize, lists: Lists) -> Result<Self, String> {
-        let (footer, name) = (file.footer(), lists.name());
+    pub(super) fn new(file: &OpenFile, group: usize, kind: ListKind) -> Result<Self, String> {
+        let (footer, name) = (file.footer(), kind.name());
         let row_group = footer.row_group(group);
         let found = row_group.columns().iter().position(|c| c.column_path().parts().first().is_some_and(|p| p == name));
         let at = found.ok_or_else(|| format!("no column {name}"))?;
@@ -163,13 +163,13 @@ impl ListColumn {
             other => return Err(format!("column {name} is compressed with {other}")),
         };
         let rows = u32::try_from(file.rows(group)).unwrap_or(u32::MAX);
-        Ok(Self { lists, pages, rows, compressed })
+        Ok(Self { kind, pages, rows, compressed })
     }
 
     /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
     pub(super) fn read(
         &self,
-        bytes: &Sparse,
+        bytes: &SparseFile,
         wanted: &[u32],
         mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<(), String> {
@@ -177,21 +177,22 @@ impl ListColumn {
             let mut at = 0;
             while at < wanted.len() {
                 let page = self.pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
-                let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.lists.name()))?;
+                let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.kind.name()))?;
                 let end = self.pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
                 let here = wanted[at..].partition_point(|row| i64::from(*row) < end);
                 if here == 0 {
-                    return Err(format!("row {} of {} is in no page", wanted[at], self.lists.name()));
+                    return Err(format!("row {} of {} is in no page", wanted[at], self.kind.name()));
                 }
                 let location = &self.pages[page];
-                let wrong = |what: String| format!("column {}, page at {}: {what}", self.lists.name(), location.offset);
-                let header = scratch.load(bytes, location, self.compressed).map_err(wrong)?;
-                let first = u32::try_from(location.first_row_index).map_err(|e| wrong(e.to_string()))?;
+                let page_error =
+                    |reason: String| format!("column {}, page at {}: {reason}", self.kind.name(), location.offset);
+                let header = scratch.load(bytes, location, self.compressed).map_err(page_error)?;
+                let first = u32::try_from(location.first_row_index).map_err(|e| page_error(e.to_string()))?;
                 let rows = wanted[at..at + here].iter().map(|row| row - first);
-                self.read_page(&scratch.page, header, rows, |i, row| each(at + i, row)).map_err(wrong)?;
+                self.read_page(&scratch.page, header, rows, |i, row| each(at + i, row)).map_err(page_error)?;
                 at += here;
             }
-            scratch.page.shrink_to(KEPT_BYTES);
+            scratch.page.shrink_to(MAX_RETAINED_BYTES);
             Ok(())
         })
     }
@@ -203,24 +204,24 @@ impl ListColumn {
         wanted: impl Iterator<Item = u32>,
         mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<(), String> {
-        if header.encodings != Some([self.lists.encoding(), RLE, RLE]) {
+        if header.encodings != Some([self.kind.encoding(), RLE, RLE]) {
             return Err(format!("not a list page (encodings {:?})", header.encodings));
         }
-        let (mut rows, bytes) = ListRows::new(page, header.values as usize, self.lists.shape())?;
-        let mut values = match self.lists {
-            Lists::Doubles => Values::Doubles(bytes),
-            Lists::Decimals | Lists::Timestamps => Values::Integers(DeltaReader::new(bytes)?),
+        let (mut rows, bytes) = ListRows::new(page, header.values as usize, self.kind.shape())?;
+        let mut values = match self.kind {
+            ListKind::Doubles => PageValues::Doubles(bytes),
+            ListKind::Decimals | ListKind::Timestamps => PageValues::Integers(DeltaReader::new(bytes)?),
         };
         let mut row = 0;
         for (i, wanted) in wanted.enumerate() {
             // Skip the values of unselected rows, which precede those of the selected row.
             while row < wanted {
-                if let Row::List { values: left, .. } = rows.next()? {
+                if let ListRow::List { values: left, .. } = rows.next()? {
                     RowValues { values: &mut values, left, len: left, nulls: &[] }.skip(left)?;
                 }
                 row += 1;
             }
-            let Row::List { len, values: left } = rows.next()? else {
+            let ListRow::List { len, values: left } = rows.next()? else {
                 return Err(format!("row {wanted} of the page is null"));
             };
             row += 1;
@@ -230,9 +231,9 @@ impl ListColumn {
     }
 }
 
-impl Scratch {
+impl PageScratch {
     /// Decompresses a page into `self.page`.
-    fn load(&mut self, bytes: &Sparse, at: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
+    fn load(&mut self, bytes: &SparseFile, at: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
         let start = u64::try_from(at.offset).map_err(|e| e.to_string())?;
         let len = usize::try_from(at.compressed_page_size).map_err(|e| e.to_string())?;
         let part = bytes.read(start, len).map_err(|e| e.to_string())?;

@@ -20,8 +20,8 @@ use arrow_array::types::{Float64Type, Int32Type, TimestampMillisecondType};
 use object_store::ObjectStore;
 use object_store::path::Path;
 
-use super::directory::{Directory, HISTOGRAM_COLUMNS, SAMPLE_COLUMNS};
-use super::fetch::{OpenFile, Rows};
+use super::directory::{HISTOGRAM_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
+use super::fetch::{OpenFile, RowSet};
 use super::index::SeriesIndex;
 use super::packed::PackedSeries;
 use super::schema::{Kind, TENANT_KEY};
@@ -52,7 +52,7 @@ pub struct BlockSeries {
 /// A samples or histograms file, which has one row per series and slice.
 pub(crate) struct RowsFile {
     pub(crate) file: OpenFile,
-    directories: Vec<OnceLock<Directory>>,
+    directories: Vec<OnceLock<RowDirectory>>,
     columns: &'static [&'static str],
 }
 
@@ -70,21 +70,21 @@ impl RowsFile {
     }
 
     /// The directory of a row group, if it was loaded.
-    pub(crate) fn directory(&self, group: usize) -> Option<&Directory> {
+    pub(crate) fn directory(&self, group: usize) -> Option<&RowDirectory> {
         self.directories[group].get()
     }
 
     /// Loads the directories of row groups that are not loaded yet.
     pub(crate) async fn load(&self, groups: &[usize]) -> Result<()> {
-        let mut want = Vec::new();
+        let mut byte_ranges = Vec::new();
         let missing: Vec<usize> = groups.iter().copied().filter(|g| self.directory(*g).is_none()).collect();
         for group in &missing {
-            self.file.ranges(*group, self.columns, &Rows::All, &mut want)?;
+            self.file.ranges(*group, self.columns, &RowSet::All, &mut byte_ranges)?;
         }
-        let bytes = self.file.fetch(want).await?;
+        let bytes = self.file.fetch(byte_ranges).await?;
         for group in missing {
-            let mut directory = Directory::default();
-            self.file.decode(&bytes, group, self.columns, &Rows::All, |batch| directory.extend(batch))?;
+            let mut directory = RowDirectory::default();
+            self.file.decode(&bytes, group, self.columns, &RowSet::All, |batch| directory.extend(batch))?;
             // A concurrent query may already have stored an identical directory.
             let _ = self.directories[group].set(directory);
         }
@@ -93,7 +93,7 @@ impl RowsFile {
 
     fn heap_bytes(&self) -> usize {
         self.file.heap_bytes()
-            + self.directories.iter().filter_map(OnceLock::get).map(Directory::heap_bytes).sum::<usize>()
+            + self.directories.iter().filter_map(OnceLock::get).map(RowDirectory::heap_bytes).sum::<usize>()
     }
 }
 
@@ -110,7 +110,7 @@ impl BlockReader {
     /// Reads the series file and the other files' footers.
     pub async fn open(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<Self> {
         let of = |kind| files.iter().find(|f| f.kind == kind).cloned();
-        let whole = async |kind| match of(kind) {
+        let open_file = async |kind| match of(kind) {
             Some(file) => OpenFile::open(Arc::clone(&store), file).await.map(Some),
             None => Ok(None),
         };
@@ -126,10 +126,10 @@ impl BlockReader {
         };
         let (index, timelines, samples, histograms, exemplars) = futures::try_join!(
             index,
-            whole(Kind::Timelines),
+            open_file(Kind::Timelines),
             rows(Kind::Samples),
             rows(Kind::Histograms),
-            whole(Kind::Exemplars)
+            open_file(Kind::Exemplars)
         )?;
         Ok(Self { index, timelines, samples, histograms, exemplars })
     }
@@ -202,8 +202,8 @@ impl BlockReader {
     }
 
     /// Reads all series in block order, `batch` at a time: `while let Some(series) = scan.next().await? { … }`.
-    pub fn read_all(&self, batch: usize) -> Scan<'_> {
-        Scan { reader: self, next: 0, batch: batch.max(1) as u32 }
+    pub fn read_all(&self, batch: usize) -> BlockScan<'_> {
+        BlockScan { reader: self, next: 0, batch: batch.max(1) as u32 }
     }
 
     /// Returns the exemplars in `range` of the matching series, in time order per series.
@@ -211,14 +211,14 @@ impl BlockReader {
         let Some(file) = &self.exemplars else { return Ok(Vec::new()) };
         let wanted = self.index.matching(matchers, range);
         let columns = ["series_id", "exemplar_ts", "exemplar_value", "labels"];
-        let mut want = Vec::new();
+        let mut byte_ranges = Vec::new();
         for group in 0..file.footer().num_row_groups() {
-            file.ranges(group, &columns, &Rows::All, &mut want)?;
+            file.ranges(group, &columns, &RowSet::All, &mut byte_ranges)?;
         }
-        let bytes = file.fetch(want).await?;
+        let bytes = file.fetch(byte_ranges).await?;
         let mut found: Vec<Vec<Exemplar>> = vec![Vec::new(); wanted.len()];
         for group in 0..file.footer().num_row_groups() {
-            file.decode(&bytes, group, &columns, &Rows::All, |batch| {
+            file.decode(&bytes, group, &columns, &RowSet::All, |batch| {
                 let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
                 let ids = column("series_id")?.as_primitive_opt::<Int32Type>().ok_or("series_id")?;
                 let times =
@@ -252,13 +252,13 @@ impl BlockReader {
 }
 
 async fn read_index(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<SeriesIndex> {
-    let (file, bytes) = OpenFile::open_whole(store, file).await?;
+    let (file, bytes) = OpenFile::open_fully_fetched(store, file).await?;
     let promoted: Vec<Arc<str>> = file.column_names().filter_map(|n| n.strip_prefix("l_")).map(Arc::from).collect();
     let columns: Vec<&str> = file.column_names().filter(|n| *n != "block").collect();
     let tenant = file.metadata_value(TENANT_KEY).map(str::to_owned);
     let mut index = SeriesIndex::default();
     for group in 0..file.footer().num_row_groups() {
-        file.decode(&bytes, group, &columns, &Rows::All, |batch| {
+        file.decode(&bytes, group, &columns, &RowSet::All, |batch| {
             let rows = SeriesBatch::new(batch, &promoted, index.len())?;
             index.extend(&rows, batch.num_rows(), tenant.as_deref())
         })?;
@@ -267,13 +267,13 @@ async fn read_index(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Series
 }
 
 /// A cursor that reads all series of a block in batches.
-pub struct Scan<'a> {
+pub struct BlockScan<'a> {
     reader: &'a BlockReader,
     next: u32,
     batch: u32,
 }
 
-impl Scan<'_> {
+impl BlockScan<'_> {
     /// Returns the next batch, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<Vec<BlockSeries>>> {
         let end = self.next.saturating_add(self.batch).min(self.reader.index.len() as u32);

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_labels_that_make_no_column() {
+    fn rejects_labels_that_are_not_valid_column_names() {
         for bad in [&["__name__"][..], &["a.b"], &["a", "A"], &[""]] {
             let names: Vec<Arc<str>> = bad.iter().map(|n| Arc::from(*n)).collect();
             assert!(check_promoted(&names).is_err(), "{bad:?}");

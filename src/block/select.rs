@@ -19,14 +19,14 @@ use std::sync::Arc;
 use parquet::file::statistics::Statistics;
 
 use super::decimal::Decimal;
-use super::directory::Hit;
-use super::fetch::{OpenFile, Rows};
-use super::lines::{Line, Lines};
-use super::packed::{Decoded, Packed, PackedFile, PackedSeries};
-use super::pages::{ListColumn, Lists, RowValues};
+use super::directory::RowHit;
+use super::fetch::{OpenFile, RowSet};
+use super::lines::{TimelineView, TimelineViews};
+use super::packed::{DecodedSamples, PackedFile, PackedSelection, PackedSeries};
+use super::pages::{ListColumn, ListKind, RowValues};
 use super::reader::{BlockReader, BlockSeries, RowsFile};
 use super::schema::Kind;
-use super::sparse::Sparse;
+use super::sparse::SparseFile;
 use super::{Result, histograms};
 use crate::model::{Columns, Histogram, STALE_NAN_BITS, Sight, TimeRange};
 
@@ -61,7 +61,7 @@ impl BlockReader {
             None => Ok(None),
         };
         let files = [pack(&self.samples, Kind::Samples).await?, pack(&self.histograms, Kind::Histograms).await?];
-        let packed = Packed::new(files.into_iter().flatten().collect(), wanted.len(), sight.range);
+        let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), sight.range);
         Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
     }
 
@@ -85,20 +85,20 @@ impl BlockReader {
         let groups: Vec<usize> = (0..rows.groups()).filter(may_hold).collect();
         rows.load(&groups).await?;
         let mut plans = Vec::new();
-        let mut want = Vec::new();
+        let mut byte_ranges = Vec::new();
         for group in groups {
             let hits = rows.directory(group).map(|d| d.hits(wanted, range)).unwrap_or_default();
             if !hits.is_empty() {
-                let plan = Plan::new(&rows.file, group, kind, hits);
-                plan.ranges(&rows.file, &mut want)?;
+                let plan = RowGroupPlan::new(&rows.file, group, kind, hits);
+                plan.ranges(&rows.file, &mut byte_ranges)?;
                 plans.push(plan);
             }
         }
         let ids = plans.iter().flat_map(|p| p.hits.iter().map(|h| h.timeline)).collect();
-        let lines = self.read_lines(&rows.file, ids, &sight).await?;
-        admit(want.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum())?;
-        let bytes = rows.file.fetch(want).await?;
-        Ok(PackedFile { rows: Arc::clone(rows), plans, bytes, lines })
+        let timelines = self.read_timelines(&rows.file, ids, &sight).await?;
+        admit(byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum())?;
+        let bytes = rows.file.fetch(byte_ranges).await?;
+        Ok(PackedFile { rows: Arc::clone(rows), plans, bytes, timelines })
     }
 }
 
@@ -120,30 +120,30 @@ fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), rang
 }
 
 /// The rows and columns to read from one row group.
-pub(crate) struct Plan {
+pub(crate) struct RowGroupPlan {
     group: usize,
     /// Sorted by row, and therefore by index among the selected series.
-    hits: Vec<Hit>,
+    hits: Vec<RowHit>,
     /// The columns to read, each with the ascending indexes of the hits that have data in it.
     columns: Vec<(&'static str, Vec<usize>)>,
 }
 
 /// Output buffers for a contiguous range of the selected series.
-pub(crate) struct Part<'a> {
+pub(crate) struct DecodeTarget<'a> {
     pub(crate) positions: Range<usize>,
     /// The samples decoded so far, one entry per position.
-    pub(crate) found: &'a mut [Decoded],
+    pub(crate) series: &'a mut [DecodedSamples],
 }
 
-impl Part<'_> {
-    fn of(&mut self, hit: &Hit) -> &mut Decoded {
-        &mut self.found[hit.at - self.positions.start]
+impl DecodeTarget<'_> {
+    fn samples_mut(&mut self, hit: &RowHit) -> &mut DecodedSamples {
+        &mut self.series[hit.series_index - self.positions.start]
     }
 }
 
-impl Plan {
-    fn new(file: &OpenFile, group: usize, kind: Kind, hits: Vec<Hit>) -> Self {
-        let which = |keep: &dyn Fn(&Hit) -> bool| -> Vec<usize> {
+impl RowGroupPlan {
+    fn new(file: &OpenFile, group: usize, kind: Kind, hits: Vec<RowHit>) -> Self {
+        let which = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
             hits.iter().enumerate().filter(|(_, h)| keep(h)).map(|(i, _)| i).collect()
         };
         let mut columns = match kind {
@@ -157,54 +157,61 @@ impl Plan {
         Self { group, hits, columns }
     }
 
-    pub(crate) fn hits(&self) -> &[Hit] {
+    pub(crate) fn hits(&self) -> &[RowHit] {
         &self.hits
     }
 
     /// Returns each hit of the first column with the number of the page that holds it.
-    pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a Hit, usize)> {
+    pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a RowHit, usize)> {
         let first = self.columns.first();
         let pages = first.map(|(name, _)| file.page_starts(self.group, name)).unwrap_or_default();
         let hits = first.into_iter().flat_map(|(_, hits)| hits).map(|i| &self.hits[*i]);
         hits.map(move |hit| (hit, pages.partition_point(|start| *start <= i64::from(hit.row))))
     }
 
-    fn rows(&self, hits: &[usize]) -> Rows {
-        Rows::Some(hits.iter().map(|i| self.hits[*i].row).collect())
+    fn rows(&self, hits: &[usize]) -> RowSet {
+        RowSet::Some(hits.iter().map(|i| self.hits[*i].row).collect())
     }
 
-    fn ranges(&self, file: &OpenFile, want: &mut Vec<Range<u64>>) -> Result<()> {
-        self.columns.iter().try_for_each(|(name, hits)| file.ranges(self.group, &[name], &self.rows(hits), want))
+    fn ranges(&self, file: &OpenFile, byte_ranges: &mut Vec<Range<u64>>) -> Result<()> {
+        self.columns.iter().try_for_each(|(name, hits)| file.ranges(self.group, &[name], &self.rows(hits), byte_ranges))
     }
 
     /// Decodes the hits that belong to the series in `target`.
-    pub(super) fn decode(&self, file: &OpenFile, bytes: &Sparse, lines: &Lines, part: &mut Part) -> Result<()> {
-        let from = self.hits.partition_point(|h| h.at < part.positions.start);
-        let to = self.hits.partition_point(|h| h.at < part.positions.end);
-        let lines: Option<Vec<&Line>> = self.hits[from..to].iter().map(|h| lines.get(&h.timeline)).collect();
-        let lines = lines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
+    pub(super) fn decode(
+        &self,
+        file: &OpenFile,
+        bytes: &SparseFile,
+        timelines: &TimelineViews,
+        target: &mut DecodeTarget,
+    ) -> Result<()> {
+        let from = self.hits.partition_point(|h| h.series_index < target.positions.start);
+        let to = self.hits.partition_point(|h| h.series_index < target.positions.end);
+        let timelines: Option<Vec<&TimelineView>> =
+            self.hits[from..to].iter().map(|h| timelines.get(&h.timeline)).collect();
+        let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
-        let begins: Vec<usize> = self.hits[from..to].iter().map(|h| part.of(h).len()).collect();
+        let begins: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
         for (name, hits) in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
                 continue;
             }
-            if let Some(lists) = Lists::named(name) {
-                self.decode_values(file, lists, hits, bytes, |hit| lines[hit - from], part)?;
+            if let Some(kind) = ListKind::from_name(name) {
+                self.decode_values(file, kind, hits, bytes, |hit| timelines[hit - from], target)?;
                 continue;
             }
             let mut next = hits.iter();
             file.decode(bytes, self.group, &[name], &self.rows(hits), |batch| {
                 let rows: Vec<usize> = next.by_ref().take(batch.num_rows()).copied().collect();
-                let rows = rows.iter().map(|i| (&self.hits[*i], lines[*i - from], begins[*i - from]));
+                let rows = rows.iter().map(|i| (&self.hits[*i], timelines[*i - from], begins[*i - from]));
                 if *name == "histogram" {
-                    for ((hit, line, _), row) in rows.zip(histograms::decode(batch)?) {
-                        push_histograms(line, &row, &mut part.of(hit).columns)?;
+                    for ((hit, timeline, _), row) in rows.zip(histograms::decode(batch)?) {
+                        push_histograms(timeline, &row, &mut target.samples_mut(hit).columns)?;
                     }
                 } else {
-                    for ((hit, line, begin), starts) in rows.zip(histograms::decode_created(batch)?) {
-                        push_starts(line, &starts, begin, &mut part.of(hit).columns)?;
+                    for ((hit, timeline, begin), starts) in rows.zip(histograms::decode_created(batch)?) {
+                        push_starts(timeline, &starts, begin, &mut target.samples_mut(hit).columns)?;
                     }
                 }
                 Ok(())
@@ -217,42 +224,44 @@ impl Plan {
     fn decode_values<'l>(
         &self,
         file: &OpenFile,
-        lists: Lists,
+        kind: ListKind,
         hits: &[usize],
-        bytes: &Sparse,
-        line: impl Fn(usize) -> &'l Line,
-        part: &mut Part,
+        bytes: &SparseFile,
+        timeline: impl Fn(usize) -> &'l TimelineView,
+        target: &mut DecodeTarget,
     ) -> Result<()> {
         let wanted: Vec<u32> = hits.iter().map(|i| self.hits[*i].row).collect();
         let read = |column: ListColumn| {
             column.read(bytes, &wanted, |i, row| {
                 let hit = &self.hits[hits[i]];
-                push_values(row, line(hits[i]), hit.decimal, part.of(hit))
+                push_values(row, timeline(hits[i]), hit.decimal, target.samples_mut(hit))
             })
         };
-        ListColumn::new(file, self.group, lists).and_then(read).map_err(|what| file.corrupt(what))
+        ListColumn::new(file, self.group, kind).and_then(read).map_err(|reason| file.corrupt(reason))
     }
 }
 
 /// Appends the selected values of a row.
 fn push_values(
     mut row: RowValues<'_, '_>,
-    line: &Line,
+    timeline: &TimelineView,
     decimal: Option<Decimal>,
-    decoded: &mut Decoded,
+    decoded: &mut DecodedSamples,
 ) -> std::result::Result<(), String> {
-    if row.len != line.len {
-        return Err(format!("a row has {} values for {} timestamps", row.len, line.len));
+    if row.len != timeline.len {
+        return Err(format!("a row has {} values for {} timestamps", row.len, timeline.len));
     }
-    if decoded.last().zip(line.timestamps.first()).is_some_and(|(last, first)| last >= *first) {
+    if decoded.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= *first) {
         return Err("rows of a series overlap in time".into());
     }
-    decoded.lines.push(Arc::clone(&line.timestamps));
+    decoded.timelines.push(Arc::clone(&timeline.timestamps));
     let out = &mut decoded.columns;
-    out.values.reserve(line.timestamps.len());
+    out.values.reserve(timeline.timestamps.len());
     match decimal {
-        Some(Decimal { scale: 0, mul: 1 }) | None => take_runs(&mut row, &line.runs, &mut out.values, |n| n as f64)?,
-        Some(decimal) => take_runs(&mut row, &line.runs, &mut out.values, |n| decimal.value(n))?,
+        Some(Decimal { scale: 0, mul: 1 }) | None => {
+            take_runs(&mut row, &timeline.runs, &mut out.values, |n| n as f64)?
+        }
+        Some(decimal) => take_runs(&mut row, &timeline.runs, &mut out.values, |n| decimal.value(n))?,
     }
     if !out.starts.is_empty() {
         out.starts.resize(out.values.len(), 0);
@@ -300,27 +309,36 @@ fn has_created(file: &OpenFile, group: usize) -> bool {
     })
 }
 
-fn push_histograms(line: &Line, row: &[Arc<Histogram>], out: &mut Columns) -> std::result::Result<(), String> {
-    if row.len() != line.len {
-        return Err(format!("a row has {} histograms for {} timestamps", row.len(), line.len));
+fn push_histograms(
+    timeline: &TimelineView,
+    row: &[Arc<Histogram>],
+    out: &mut Columns,
+) -> std::result::Result<(), String> {
+    if row.len() != timeline.len {
+        return Err(format!("a row has {} histograms for {} timestamps", row.len(), timeline.len));
     }
-    if out.timestamps.last().zip(line.timestamps.first()).is_some_and(|(last, first)| last >= first) {
+    if out.timestamps.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= first) {
         return Err("rows of a series overlap in time".into());
     }
-    for (t, h) in line.timestamps.iter().zip(line.runs.iter().flat_map(|run| &row[run.clone()])) {
+    for (t, h) in timeline.timestamps.iter().zip(timeline.runs.iter().flat_map(|run| &row[run.clone()])) {
         out.push_histogram(*t, Arc::clone(h));
     }
     Ok(())
 }
 
-fn push_starts(line: &Line, starts: &[i64], begin: usize, out: &mut Columns) -> std::result::Result<(), String> {
-    if starts.is_empty() || line.timestamps.is_empty() {
+fn push_starts(
+    timeline: &TimelineView,
+    starts: &[i64],
+    begin: usize,
+    out: &mut Columns,
+) -> std::result::Result<(), String> {
+    if starts.is_empty() || timeline.timestamps.is_empty() {
         return Ok(());
     }
-    if starts.len() != line.len || out.values.len() != begin + line.timestamps.len() {
-        return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), line.len));
+    if starts.len() != timeline.len || out.values.len() != begin + timeline.timestamps.len() {
+        return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), timeline.len));
     }
     out.starts.resize(begin, 0);
-    line.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
+    timeline.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
     Ok(())
 }

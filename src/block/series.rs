@@ -139,34 +139,35 @@ impl<'a> SeriesBatch<'a> {
         first: usize,
     ) -> std::result::Result<Self, String> {
         let column = |name: &str| batch.column_by_name(name).ok_or_else(|| format!("no column {name}"));
-        let wrong = |name: &str| format!("column {name} has the wrong type or nulls");
+        let invalid_column = |name: &str| format!("column {name} has the wrong type or nulls");
         let required =
-            |name: &str| column(name).and_then(|c| if c.null_count() > 0 { Err(wrong(name)) } else { Ok(c) });
-        let ids = required("series_id")?.as_primitive_opt::<Int32Type>().ok_or_else(|| wrong("series_id"))?;
+            |name: &str| column(name).and_then(|c| if c.null_count() > 0 { Err(invalid_column(name)) } else { Ok(c) });
+        let ids = required("series_id")?.as_primitive_opt::<Int32Type>().ok_or_else(|| invalid_column("series_id"))?;
         if !ids.values().iter().zip(first..).all(|(id, row)| *id as usize == row) {
             return Err("series_id is not the row number".into());
         }
-        let time =
-            |name: &str| required(name)?.as_primitive_opt::<TimestampMillisecondType>().ok_or_else(|| wrong(name));
+        let time = |name: &str| {
+            required(name)?.as_primitive_opt::<TimestampMillisecondType>().ok_or_else(|| invalid_column(name))
+        };
         let mut found = Vec::with_capacity(promoted.len());
         for name in promoted {
             let column_name = promoted_column(name);
-            let values = column(&column_name)?.as_string_opt::<i32>().ok_or_else(|| wrong(&column_name))?;
+            let values = column(&column_name)?.as_string_opt::<i32>().ok_or_else(|| invalid_column(&column_name))?;
             found.push((&**name, values));
         }
         Ok(Self {
             hash: match batch.column_by_name("series_hash") {
                 Some(_) => {
                     let found = required("series_hash")?.as_primitive_opt::<Int64Type>();
-                    Some(found.ok_or_else(|| wrong("series_hash"))?)
+                    Some(found.ok_or_else(|| invalid_column("series_hash"))?)
                 }
                 None => None,
             },
             min_ts: time("min_ts")?,
             max_ts: time("max_ts")?,
-            metric: required("metric")?.as_string_opt::<i32>().ok_or_else(|| wrong("metric"))?,
+            metric: required("metric")?.as_string_opt::<i32>().ok_or_else(|| invalid_column("metric"))?,
             promoted: found,
-            maps: required("labels")?.as_map_opt().ok_or_else(|| wrong("labels"))?,
+            maps: required("labels")?.as_map_opt().ok_or_else(|| invalid_column("labels"))?,
         })
     }
 

@@ -54,7 +54,7 @@ impl FileSizes {
             }
         }
         let sizes = Self { kind, bytes, rows, row_groups: file.footer().num_row_groups(), columns };
-        sizes.check(|what| file.corrupt(what))
+        sizes.check(|reason| file.corrupt(reason))
     }
 
     /// Bytes outside all columns: the page index and the footer.

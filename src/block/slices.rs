@@ -17,7 +17,7 @@ pub(crate) fn slice_start(t: i64, slice_ms: i64) -> i64 {
 }
 
 /// Splits ascending timestamps into slices: `(start of the slice, index range)`.
-pub(crate) fn cut(timestamps: &[i64], slice_ms: i64) -> impl Iterator<Item = (i64, Range<usize>)> + '_ {
+pub(crate) fn split(timestamps: &[i64], slice_ms: i64) -> impl Iterator<Item = (i64, Range<usize>)> + '_ {
     let mut from = 0;
     std::iter::from_fn(move || {
         let start = slice_start(*timestamps.get(from)?, slice_ms);
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn cuts_at_multiples_of_the_slice() {
-        let of = |t: &[i64]| cut(t, 10).collect::<Vec<_>>();
+        let of = |t: &[i64]| split(t, 10).collect::<Vec<_>>();
         assert_eq!(of(&[-1, 0, 9, 10, 35]), [(-10, 0..1), (0, 1..3), (10, 3..4), (30, 4..5)]);
         assert_eq!(of(&[]), []);
         assert_eq!(of(&[i64::MAX]).len(), 1);

@@ -31,13 +31,13 @@ pub(super) fn parts(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 
 /// The fetched parts of a file.
 #[derive(Clone)]
-pub(crate) struct Sparse {
+pub(crate) struct SparseFile {
     size: u64,
     /// The parts with their file offsets, in ascending order.
     parts: Arc<Vec<(u64, Bytes)>>,
 }
 
-impl Sparse {
+impl SparseFile {
     /// `size` is the length of the entire file; `parts` must be sorted by offset.
     pub(super) fn new(size: u64, parts: Vec<(u64, Bytes)>) -> Self {
         Self { size, parts: Arc::new(parts) }
@@ -48,40 +48,40 @@ impl Sparse {
     }
 
     /// Reads up to `max_len` bytes from `start`, stopping at the first gap.
-    pub(super) fn read(&self, start: u64, most: usize) -> parquet::errors::Result<Bytes> {
+    pub(super) fn read(&self, start: u64, max_len: usize) -> parquet::errors::Result<Bytes> {
         let after = self.parts.partition_point(|(from, _)| *from <= start);
         let missing = || ParquetError::EOF(format!("byte {start} was not fetched"));
         let mut parts = self.parts.get(after.saturating_sub(1)..).unwrap_or_default().iter();
         let (from, bytes) = parts.next().filter(|(from, _)| *from <= start).ok_or_else(missing)?;
         let skip = usize::try_from(start - from).ok().filter(|skip| *skip <= bytes.len()).ok_or_else(missing)?;
-        let first = bytes.slice(skip..bytes.len().min(skip.saturating_add(most)));
-        if first.len() == most {
+        let first = bytes.slice(skip..bytes.len().min(skip.saturating_add(max_len)));
+        if first.len() == max_len {
             return Ok(first);
         }
         let mut all = BytesMut::from(first);
         for (from, bytes) in parts {
-            if *from != start + all.len() as u64 || all.len() == most {
+            if *from != start + all.len() as u64 || all.len() == max_len {
                 break;
             }
-            all.extend_from_slice(&bytes[..bytes.len().min(most - all.len())]);
+            all.extend_from_slice(&bytes[..bytes.len().min(max_len - all.len())]);
         }
         Ok(all.freeze())
     }
 }
 
-impl Length for Sparse {
+impl Length for SparseFile {
     fn len(&self) -> u64 {
         self.size
     }
 }
 
-impl ChunkReader for Sparse {
+impl ChunkReader for SparseFile {
     type T = SparseReader;
 
     fn get_read(&self, start: u64) -> parquet::errors::Result<Self::T> {
         // An unfetched start offset is an error, not end of file.
         self.read(start, 0)?;
-        Ok(SparseReader { of: self.clone(), at: start })
+        Ok(SparseReader { file: self.clone(), at: start })
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> parquet::errors::Result<Bytes> {
@@ -95,13 +95,13 @@ impl ChunkReader for Sparse {
 
 /// Reads sequentially up to the first gap.
 pub(crate) struct SparseReader {
-    of: Sparse,
+    file: SparseFile,
     at: u64,
 }
 
 impl Read for SparseReader {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
-        let Ok(bytes) = self.of.read(self.at, into.len()) else { return Ok(0) };
+        let Ok(bytes) = self.file.read(self.at, into.len()) else { return Ok(0) };
         into[..bytes.len()].copy_from_slice(&bytes);
         self.at += bytes.len() as u64;
         Ok(bytes.len())
@@ -112,14 +112,15 @@ impl Read for SparseReader {
 mod tests {
     use super::*;
 
-    fn sparse() -> Sparse {
+    fn sparse() -> SparseFile {
         let part = |at: u64, bytes: &'static [u8]| (at, Bytes::from_static(bytes));
-        Sparse::new(100, vec![part(10, b"abc"), part(13, b"de"), part(20, b"xyz")])
+        SparseFile::new(100, vec![part(10, b"abc"), part(13, b"de"), part(20, b"xyz")])
     }
 
     #[test]
     fn reads_across_parts_up_to_a_gap() {
-        let read = |start, most| sparse().read(start, most).map(|bytes| bytes.to_vec()).map_err(|e| e.to_string());
+        let read =
+            |start, max_len| sparse().read(start, max_len).map(|bytes| bytes.to_vec()).map_err(|e| e.to_string());
         assert_eq!(read(11, 2).unwrap(), b"bc");
         assert_eq!(read(11, 3).unwrap(), b"bcd");
         assert_eq!(read(10, 99).unwrap(), b"abcde");
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_end_at_the_same_places_whatever_is_wanted() {
+    fn part_boundaries_do_not_depend_on_the_requested_range() {
         let piece = PART_BYTES;
         let cut = |ranges: &[(u64, u64)]| -> Vec<(u64, u64)> {
             parts(ranges.iter().map(|(from, to)| *from..*to).collect()).iter().map(|r| (r.start, r.end)).collect()

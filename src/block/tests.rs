@@ -172,7 +172,7 @@ fn sample_set() -> Vec<Series> {
 }
 
 #[test]
-fn a_block_that_is_cut_differently_has_another_name_in_the_bucket() {
+fn stored_name_depends_on_content() {
     let mut one = of(&[("__name__", "a")], floats(&[1.0, 2.0]));
     one.exemplars.push(Exemplar { t: START, value: 1.0, labels: Labels::default() });
     let whole = write(options(), std::slice::from_ref(&one));
@@ -230,7 +230,7 @@ fn a_block_without_series_has_no_files() {
 }
 
 #[test]
-fn statistics_name_the_extremes() {
+fn statistics_hold_minimum_and_maximum() {
     let block = write(options(), &sample_set());
     let stats = |kind| &block.files.iter().find(|f| f.kind == kind).unwrap().stats;
     assert_eq!((block.series, block.min_ts, block.max_ts), (9, START, START + 9 * HOUR));
@@ -261,7 +261,7 @@ fn refuses_series_out_of_order_and_columns_that_do_not_fit() {
 }
 
 #[test]
-fn series_taken_in_any_order_give_the_same_and_in_block_order_hold_one_batch() {
+fn read_order_does_not_change_samples_and_block_order_holds_one_batch() {
     run(async {
         let set: Vec<Series> = (100..300)
             .map(|i| of(&[("__name__", "m"), ("instance", &i.to_string())], floats(&[f64::from(i), 0.1, -1.0 / 3.0])))
@@ -288,7 +288,7 @@ fn series_taken_in_any_order_give_the_same_and_in_block_order_hold_one_batch() {
 }
 
 #[test]
-fn a_second_reader_gets_the_same_afterwards_and_side_by_side() {
+fn sequential_and_interleaved_readers_get_the_same_samples() {
     run(async {
         let set: Vec<Series> =
             (100..300).map(|i| of(&[("__name__", "m"), ("i", &i.to_string())], floats(&[f64::from(i), 0.5]))).collect();
@@ -415,9 +415,9 @@ fn refuses_forged_sizes_before_they_are_allocated() {
         // A schema of deeply nested structs.
         (footer, &[0x29, 0xfc, 70].into_iter().chain([0x55, 2, 0].repeat(70)).collect::<Vec<u8>>(), "broken metadata"),
     ];
-    for (place, forged, want) in forgeries {
+    for (offset, forged, want) in forgeries {
         let (mut broken, mut bytes) = (block.clone(), bytes.to_vec());
-        bytes[place..place + forged.len()].copy_from_slice(forged);
+        bytes[offset..offset + forged.len()].copy_from_slice(forged);
         broken.files[at].bytes = bytes.into();
         let error = run(async {
             let (store, files) = put(&broken).await;

@@ -50,7 +50,7 @@ impl PageHeader {
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut out = Self::default();
         let mut negative = false;
-        let mut walk = Walk {
+        let mut walk = ThriftWalker {
             rest: bytes,
             integer: |parent, field, n: i64| {
                 let size = u64::try_from(n);
@@ -74,24 +74,24 @@ impl PageHeader {
 
 /// Whether `bytes` starts with a struct whose declared sizes fit the input.
 pub(crate) fn check(bytes: &[u8]) -> bool {
-    Walk { rest: bytes, integer: |_, _, _| {} }.fields(0, MAX_DEPTH).is_some()
+    ThriftWalker { rest: bytes, integer: |_, _, _| {} }.fields(0, MAX_DEPTH).is_some()
 }
 
 /// Whether `bytes` starts with file metadata whose declared sizes fit the input and whose schema is not too deep.
 pub(crate) fn check_footer(bytes: &[u8]) -> bool {
     let mut groups = 0;
     let integer = |parent, field, _| groups += usize::from((parent, field) == (2, 5));
-    Walk { rest: bytes, integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
+    ThriftWalker { rest: bytes, integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
 }
 
 /// Traverses a struct and calls `integer(parent, field, value)` for each integer field. `parent` is the id of the
 /// enclosing top-level struct or list field, or 0 for a field of the outermost struct.
-struct Walk<'a, F> {
+struct ThriftWalker<'a, F> {
     rest: &'a [u8],
     integer: F,
 }
 
-impl<F: FnMut(i16, i16, i64)> Walk<'_, F> {
+impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
     fn byte(&mut self) -> Option<u8> {
         let (first, rest) = self.rest.split_first()?;
         self.rest = rest;
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_lists_and_texts_longer_than_the_bytes_there_are() {
+    fn rejects_lists_and_strings_longer_than_the_input() {
         assert!(check(&[0x19, 0x2c, 0, 0, 0]));
         assert!(!check(&[0x19, 0xfc, 0xff, 0xff, 0xff, 0xff, 0x07, 0, 0]), "2^31 structs");
         assert!(check(&[0x18, 2, b'a', b'b', 0]));

@@ -163,13 +163,13 @@ impl Block {
 }
 
 /// A file being written, with statistics of the row groups written so far.
-struct Open<F> {
+struct FileInProgress<F> {
     file: F,
     rows: u64,
     stats: FileStats,
 }
 
-impl<F> Open<F> {
+impl<F> FileInProgress<F> {
     fn new(file: F) -> Self {
         Self { file, rows: 0, stats: FileStats { min_ts: i64::MAX, max_ts: i64::MIN, ..FileStats::default() } }
     }
@@ -204,8 +204,8 @@ pub struct BlockWriter {
     timelines: Timelines,
     sample_rows: BTreeMap<i64, SampleRows>,
     histogram_rows: BTreeMap<i64, HistogramRows>,
-    samples: Option<Open<File>>,
-    histograms: Option<Open<ArrowWriter<Vec<u8>>>>,
+    samples: Option<FileInProgress<File>>,
+    histograms: Option<FileInProgress<ArrowWriter<Vec<u8>>>>,
     exemplars: Vec<(u32, Exemplar)>,
     metric: ByteArray,
     floats: Columns,
@@ -213,7 +213,7 @@ pub struct BlockWriter {
 
 impl BlockWriter {
     pub fn new(options: WriterOptions) -> Result<Self> {
-        options.check().map_err(|what| Error::Input { block: options.block.to_string(), what })?;
+        options.check().map_err(|reason| Error::Input { block: options.block.to_string(), what: reason })?;
         Ok(Self {
             name: ByteArray::from(&*options.block.0),
             options,
@@ -259,33 +259,33 @@ impl BlockWriter {
     }
 
     fn check(&self, input: &SeriesInput<'_>) -> Result<()> {
-        let wrong = |what: String| Err(Error::Input { block: self.options.block.to_string(), what });
+        let invalid = |reason: String| Err(Error::Input { block: self.options.block.to_string(), what: reason });
         if let Some(last) = self.series.last()
             && Key::new(&last.labels) >= Key::new(input.labels)
         {
-            return wrong(format!("series {} does not come after {}", input.labels, last.labels));
+            return invalid(format!("series {} does not come after {}", input.labels, last.labels));
         }
         if let Some(tenant) = &self.options.tenant
             && series_hash(tenant.as_str(), input.labels.canonical()) != input.hash
         {
-            return wrong(format!("hash of series {} does not match tenant {tenant}", input.labels));
+            return invalid(format!("hash of series {} does not match tenant {tenant}", input.labels));
         }
         let samples = input.samples;
         if !samples.timestamps.is_sorted_by(|a, b| a < b) {
-            return wrong(format!("timestamps of series {} are not strictly ascending", input.labels));
+            return invalid(format!("timestamps of series {} are not strictly ascending", input.labels));
         }
         let fits = samples.values.len() == samples.len()
             && (samples.starts.is_empty() || samples.starts.len() == samples.len())
             && samples.histograms.is_sorted_by(|a, b| a.0 < b.0)
             && samples.histograms.last().is_none_or(|(i, _)| (*i as usize) < samples.len());
         if !fits || self.series.len() >= i32::MAX as usize {
-            return wrong(format!("columns of series {} differ in length", input.labels));
+            return invalid(format!("columns of series {} differ in length", input.labels));
         }
         Ok(())
     }
 
     fn push_floats(&mut self, id: u32, samples: &Columns) {
-        for (slice, range) in slices::cut(&samples.timestamps, self.options.slice_ms) {
+        for (slice, range) in slices::split(&samples.timestamps, self.options.slice_ms) {
             let timestamps = &samples.timestamps[range.clone()];
             let starts = samples.starts.get(range.clone()).unwrap_or_default();
             let timeline = self.timelines.intern(timestamps);
@@ -312,7 +312,7 @@ impl BlockWriter {
         }
         self.push_floats(id, &floats);
         self.floats = floats;
-        for (slice, range) in slices::cut(&timestamps, self.options.slice_ms) {
+        for (slice, range) in slices::split(&timestamps, self.options.slice_ms) {
             let timeline = self.timelines.intern(&timestamps[range.clone()]);
             let rows = self.histogram_rows.entry(slice).or_default();
             rows.rows.push(id, &timestamps[range.clone()], timeline, &self.metric);
@@ -333,7 +333,7 @@ impl BlockWriter {
                 Some(open) => open,
                 none => {
                     let properties = encoding::properties(Kind::Samples, self.options.level)?;
-                    none.insert(Open::new(encoding::new_file(&file_schema(Kind::Samples, &[]), properties)?))
+                    none.insert(FileInProgress::new(encoding::new_file(&file_schema(Kind::Samples, &[]), properties)?))
                 }
             };
             rows.write(&mut open.file, &self.name, self.options.page_rows)?;
@@ -344,7 +344,10 @@ impl BlockWriter {
                 Some(open) => open,
                 none => {
                     let properties = encoding::properties(Kind::Histograms, self.options.level)?;
-                    none.insert(Open::new(encoding::new_arrow_file(&file_schema(Kind::Histograms, &[]), properties)?))
+                    none.insert(FileInProgress::new(encoding::new_arrow_file(
+                        &file_schema(Kind::Histograms, &[]),
+                        properties,
+                    )?))
                 }
             };
             rows.write(&mut open.file, &self.options.block.0)?;
@@ -378,11 +381,11 @@ impl BlockWriter {
             files.push(BlockFile { kind: Kind::Timelines, bytes, rows: self.timelines.len() as u64, stats });
         }
         let mut samples = 0;
-        if let Some(Open { file, rows, stats }) = self.samples.take() {
+        if let Some(FileInProgress { file, rows, stats }) = self.samples.take() {
             samples += stats.samples;
             files.push(BlockFile { kind: Kind::Samples, bytes: file.into_inner()?.into(), rows, stats });
         }
-        if let Some(Open { file, rows, stats }) = self.histograms.take() {
+        if let Some(FileInProgress { file, rows, stats }) = self.histograms.take() {
             samples += stats.samples;
             files.push(BlockFile { kind: Kind::Histograms, bytes: file.into_inner()?.into(), rows, stats });
         }

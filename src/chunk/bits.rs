@@ -9,64 +9,64 @@ use super::Error;
 
 /// The number of unused bits in the last byte of a buffer. A bit writer needs no other state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Free(pub u8);
+pub struct FreeBits(pub u8);
 
 /// Appends the low `n` bits of `value` (the others must be zero), highest first; `n` is 1..=64.
 #[inline]
-pub fn push_bits(buf: &mut Vec<u8>, free: &mut Free, value: u64, n: u32) {
+pub fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
     debug_assert!((1..=64).contains(&n) && (n == 64 || value >> n == 0), "BUG: {n} bits cannot hold {value:#x}");
-    let mut left = n;
-    let room = u32::from(free.0);
-    if room > 0 {
-        let take = room.min(left);
-        left -= take;
+    let mut remaining = n;
+    let available = u32::from(free.0);
+    if available > 0 {
+        let take = available.min(remaining);
+        remaining -= take;
         if let Some(last) = buf.last_mut() {
-            *last |= ((value >> left) << (room - take)) as u8;
+            *last |= ((value >> remaining) << (available - take)) as u8;
         }
-        free.0 = (room - take) as u8;
-        if left == 0 {
+        free.0 = (available - take) as u8;
+        if remaining == 0 {
             return;
         }
     }
-    let bytes = left.div_ceil(8) as usize;
+    let bytes = remaining.div_ceil(8) as usize;
     if buf.capacity() - buf.len() < bytes {
         grow(buf, bytes);
     }
-    let aligned = value << (64 - left);
+    let aligned = value << (64 - remaining);
     buf.extend_from_slice(&aligned.to_be_bytes()[..bytes]);
-    free.0 = (bytes as u32 * 8 - left) as u8;
+    free.0 = (bytes as u32 * 8 - remaining) as u8;
 }
 
 /// Reserves `additional` bytes, rounded up to the allocator's next size class. This wastes at most a quarter of a large
 /// buffer, whereas doubling wastes up to half.
 #[cold]
-fn grow(buf: &mut Vec<u8>, more: usize) {
-    let want = buf.len() + more;
-    let step = if want <= 128 { 16 } else { 1 << (usize::BITS - 3 - (want - 1).leading_zeros()) };
-    let capacity = want.div_ceil(step) * step;
+fn grow(buf: &mut Vec<u8>, additional: usize) {
+    let required = buf.len() + additional;
+    let step = if required <= 128 { 16 } else { 1 << (usize::BITS - 3 - (required - 1).leading_zeros()) };
+    let capacity = required.div_ceil(step) * step;
     buf.reserve_exact(capacity - buf.len());
 }
 
 #[derive(Debug, Clone)]
 pub struct BitReader<'a> {
     data: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl<'a> BitReader<'a> {
     pub fn new(data: &'a [u8]) -> Self {
-        Self { data, at: 0 }
+        Self { data, position: 0 }
     }
 
     /// Returns the next bits, left-aligned. At least 57 are valid, and bits past the end are zero.
     #[inline]
     pub fn peek(&self) -> u64 {
-        let byte = self.at >> 3;
+        let byte = self.position >> 3;
         let word = match self.data.get(byte..).and_then(|rest| rest.first_chunk::<8>()) {
             Some(eight) => u64::from_be_bytes(*eight),
             None => self.tail(byte),
         };
-        word << (self.at & 7)
+        word << (self.position & 7)
     }
 
     fn tail(&self, byte: usize) -> u64 {
@@ -79,7 +79,7 @@ impl<'a> BitReader<'a> {
     /// Advances by `n` bits.
     #[inline]
     pub fn skip(&mut self, n: u32) {
-        self.at += n as usize;
+        self.position += n as usize;
     }
 
     /// Reads `n` bits, 1..=64.
@@ -101,14 +101,14 @@ impl<'a> BitReader<'a> {
     }
 
     /// The number of unread bits; 0 past the end.
-    pub fn left(&self) -> usize {
-        (self.data.len() * 8).saturating_sub(self.at)
+    pub fn remaining(&self) -> usize {
+        (self.data.len() * 8).saturating_sub(self.position)
     }
 
     /// Fails if the reader has advanced past the end of the data.
     #[inline]
-    pub fn overrun(&self, part: &'static str) -> Result<(), Error> {
-        if self.at > self.data.len() * 8 {
+    pub fn check_overrun(&self, part: &'static str) -> Result<(), Error> {
+        if self.position > self.data.len() * 8 {
             return Err(Error::Truncated { len: self.data.len(), part });
         }
         Ok(())
@@ -119,7 +119,7 @@ impl<'a> BitReader<'a> {
 const CLASSES: [u32; 5] = [0, 6, 12, 24, 64];
 
 /// Appends a signed number: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 6, 12, 24 or 64 bits.
-pub fn push_signed(buf: &mut Vec<u8>, free: &mut Free, n: i64) {
+pub fn push_signed(buf: &mut Vec<u8>, free: &mut FreeBits, n: i64) {
     match CLASSES[..4].iter().position(|bits| fits(n, *bits)) {
         Some(0) => push_bits(buf, free, 0, 1),
         Some(class) => {
@@ -148,7 +148,7 @@ pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
 
 /// Appends a timestamp delta-of-delta of up to 33 bits: `0`, `10` + 5, `110` + 9, `1110` + 16 or `1111` + 33.
 #[inline]
-pub fn push_dod(buf: &mut Vec<u8>, free: &mut Free, dod: i64) {
+pub fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
     let (prefix, prefix_len, bits) = match dod {
         0 => return push_bits(buf, free, 0, 1),
         -16..=15 => (0b10, 2, 5),
@@ -235,8 +235,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bits_come_back_as_written(fields in prop::collection::vec((any::<u64>(), 1u32..=64), 0..60)) {
-            let (mut buf, mut free) = (Vec::new(), Free::default());
+        fn bits_round_trip(fields in prop::collection::vec((any::<u64>(), 1u32..=64), 0..60)) {
+            let (mut buf, mut free) = (Vec::new(), FreeBits::default());
             let masked = |v: u64, n: u32| v & (u64::MAX >> (64 - n));
             for (v, n) in &fields {
                 push_bits(&mut buf, &mut free, masked(*v, *n), *n);
@@ -245,14 +245,14 @@ mod tests {
             for (v, n) in &fields {
                 prop_assert_eq!(r.read(*n), masked(*v, *n));
             }
-            prop_assert!(r.overrun("test").is_ok() && r.left() < 8);
+            prop_assert!(r.check_overrun("test").is_ok() && r.remaining() < 8);
             r.skip(8);
-            prop_assert!(r.overrun("test").is_err());
+            prop_assert!(r.check_overrun("test").is_err());
         }
 
         #[test]
-        fn signed_numbers_and_varints_come_back(numbers in prop::collection::vec((any::<i64>(), 0u32..64), 0..60)) {
-            let (mut buf, mut free, mut bytes) = (Vec::new(), Free::default(), Vec::new());
+        fn signed_numbers_and_varints_round_trip(numbers in prop::collection::vec((any::<i64>(), 0u32..64), 0..60)) {
+            let (mut buf, mut free, mut bytes) = (Vec::new(), FreeBits::default(), Vec::new());
             let numbers: Vec<i64> = numbers.into_iter().map(|(n, shift)| n >> shift).collect();
             for n in &numbers {
                 push_signed(&mut buf, &mut free, *n);
@@ -268,14 +268,14 @@ mod tests {
     }
 
     #[test]
-    fn refuses_endless_varints() {
+    fn rejects_unterminated_varints() {
         assert!(take_varint(&mut &[0x80u8; 20][..]).is_err());
         assert!(take_varint(&mut &[0x80u8; 3][..]).is_err());
     }
 
     #[test]
     fn buffers_grow_by_a_quarter_at_most() {
-        let (mut buf, mut free) = (Vec::new(), Free::default());
+        let (mut buf, mut free) = (Vec::new(), FreeBits::default());
         for _ in 0..2000 {
             push_bits(&mut buf, &mut free, 0xff, 8);
             assert!(buf.capacity() <= (buf.len() + 15).max(buf.len() * 5 / 4 + 1), "{} {}", buf.capacity(), buf.len());

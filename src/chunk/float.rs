@@ -18,8 +18,8 @@
 //!
 //! *Not here:* the header (`packed`), when to cut a new chunk (`head`).
 
-use super::bits::{BitReader, Free, fits, push_bits, push_dod, read_dod, sign_extend};
-use super::packed::HEADER;
+use super::bits::{BitReader, FreeBits, fits, push_bits, push_dod, read_dod, sign_extend};
+use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
 use crate::model::Columns;
 
@@ -38,7 +38,7 @@ pub struct FloatEncoder {
     v: f64,
     delta: u32,
     count: u16,
-    free: Free,
+    free: FreeBits,
     /// Leading zeros of the current XOR window; above 64 if there is no window yet.
     leading: u8,
     trailing: u8,
@@ -53,7 +53,7 @@ impl Default for FloatEncoder {
             v: 0.0,
             delta: 0,
             count: 0,
-            free: Free::default(),
+            free: FreeBits::default(),
             leading: u8::MAX,
             trailing: 0,
             scale: 0,
@@ -89,7 +89,7 @@ impl FloatEncoder {
 
     /// Timestamp of the oldest sample, if any.
     pub fn first_t(&self) -> Option<i64> {
-        self.buf.get(8..HEADER).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
+        self.buf.get(8..HEADER_LEN).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }
 
     /// Encoded size of the open chunk.
@@ -130,7 +130,7 @@ impl FloatEncoder {
     fn push_first(&mut self, t: i64, v: f64) {
         self.buf.clear();
         if self.buf.capacity() == 0 {
-            self.buf.reserve_exact(HEADER + 16);
+            self.buf.reserve_exact(HEADER_LEN + 16);
         }
         self.buf.extend_from_slice(&[0; 8]);
         self.buf.extend_from_slice(&t.to_le_bytes());
@@ -143,30 +143,33 @@ impl FloatEncoder {
         // The count of leading zeros is stored in 5 bits.
         let (leading, trailing) = (xor.leading_zeros().min(31), xor.trailing_zeros());
         let fits_window = u32::from(self.leading) <= leading && u32::from(self.trailing) <= trailing;
-        let fresh = 15 + 64 - leading - trailing;
-        let xor_cost =
-            if fits_window { fresh.min(3 + 64 - u32::from(self.leading) - u32::from(self.trailing)) } else { fresh };
+        let new_window_cost = 15 + 64 - leading - trailing;
+        let xor_cost = if fits_window {
+            new_window_cost.min(3 + 64 - u32::from(self.leading) - u32::from(self.trailing))
+        } else {
+            new_window_cost
+        };
         if let Some(step) = decimal_step(self.v, v, self.scale) {
             let class = STEP_BITS.iter().position(|bits| fits(step, *bits)).unwrap_or(3);
             if STEP_BITS[class] + 4 <= xor_cost {
                 return self.push_step(step, class);
             }
         } else if xor_cost > 24
-            && let Some((scale, step, class)) = self.other_scale(v)
+            && let Some((scale, step, class)) = self.find_other_scale(v)
             && STEP_BITS[class] + 9 <= xor_cost
         {
             self.scale = scale;
             push_bits(&mut self.buf, &mut self.free, (0b1111 << 3) | u64::from(scale), 7);
             return self.push_class(step, class);
         }
-        if xor_cost < fresh {
+        if xor_cost < new_window_cost {
             let bits = 64 - u32::from(self.leading) - u32::from(self.trailing);
             push_bits(&mut self.buf, &mut self.free, 0b110, 3);
             push_bits(&mut self.buf, &mut self.free, xor >> self.trailing, bits);
         } else {
             let bits = 64 - leading - trailing;
-            let head = (0b1110 << 11) | (u64::from(leading) << 6) | u64::from(bits - 1);
-            push_bits(&mut self.buf, &mut self.free, head, 15);
+            let prefix = (0b1110 << 11) | (u64::from(leading) << 6) | u64::from(bits - 1);
+            push_bits(&mut self.buf, &mut self.free, prefix, 15);
             push_bits(&mut self.buf, &mut self.free, xor >> trailing, bits);
             (self.leading, self.trailing) = (leading as u8, trailing as u8);
         }
@@ -185,7 +188,7 @@ impl FloatEncoder {
 
     /// Finds the smallest other scale at which `v` can be encoded as a decimal step. Returns scale, step and class.
     #[cold]
-    fn other_scale(&self, v: f64) -> Option<(u8, i64, usize)> {
+    fn find_other_scale(&self, v: f64) -> Option<(u8, i64, usize)> {
         (0..SCALES.len() as u8).filter(|scale| *scale != self.scale).find_map(|scale| {
             let step = decimal_step(self.v, v, scale)?;
             let class = STEP_BITS.iter().position(|bits| fits(step, *bits))?;
@@ -200,9 +203,9 @@ impl FloatEncoder {
 
     /// Returns a chunk with only the newest sample. `starts` covers all samples of the open chunk.
     pub fn newest(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
-        let mut payload = [0; HEADER + 8];
-        payload[8..HEADER].copy_from_slice(&self.t.to_le_bytes());
-        payload[HEADER..].copy_from_slice(&self.v.to_bits().to_le_bytes());
+        let mut payload = [0; HEADER_LEN + 8];
+        payload[8..HEADER_LEN].copy_from_slice(&self.t.to_le_bytes());
+        payload[HEADER_LEN..].copy_from_slice(&self.v.to_bits().to_le_bytes());
         let mut start = StartRuns::default();
         start.push(0, starts.map_or(0, StartRuns::last));
         (self.count > 0).then(|| Chunk::seal(ChunkKind::Float, 1, self.t, &payload, Some(&start)))
@@ -244,7 +247,7 @@ fn decimal_step(last: f64, v: f64, scale: u8) -> Option<i64> {
     exact.then_some(step)
 }
 
-struct Decoder<'a> {
+struct FloatDecoder<'a> {
     r: BitReader<'a>,
     t: i64,
     delta: i64,
@@ -261,30 +264,30 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out
     };
     let v = f64::from_bits(u64::from_le_bytes(*first));
     let r = BitReader::new(rest);
-    if count - 1 > r.left() / 2 {
+    if count - 1 > r.remaining() / 2 {
         return Err(Error::Truncated { len: payload.len(), part: "the samples" });
     }
     out.timestamps.reserve(count);
     out.values.reserve(count);
     out.timestamps.push(first_t);
     out.values.push(v);
-    let mut d = Decoder { r, t: first_t, delta: 0, v, leading: 0, bits: 0, scale: SCALES[0] };
-    let mut left = count - 1;
-    while left > 0 && d.t < until {
-        left -= d.next(left, out)?;
+    let mut d = FloatDecoder { r, t: first_t, delta: 0, v, leading: 0, bits: 0, scale: SCALES[0] };
+    let mut remaining = count - 1;
+    while remaining > 0 && d.t < until {
+        remaining -= d.next(remaining, out)?;
     }
-    d.r.overrun("the samples")
+    d.r.check_overrun("the samples")
 }
 
-impl Decoder<'_> {
+impl FloatDecoder<'_> {
     /// Reads one sample, or a run with unchanged timestamp delta and value. Returns the number of samples read.
     #[inline]
-    fn next(&mut self, left: usize, out: &mut Columns) -> Result<usize, Error> {
+    fn next(&mut self, remaining: usize, out: &mut Columns) -> Result<usize, Error> {
         let word = self.r.peek();
         if word >> 62 == 0 {
             // Each pair of zero bits is a sample with unchanged delta and value. Only 56 bits of the word are used,
             // because the rest may be invalid.
-            let run = (word.leading_zeros().min(56) as usize / 2).min(left);
+            let run = (word.leading_zeros().min(56) as usize / 2).min(remaining);
             self.r.skip(2 * run as u32);
             if self.delta <= 0 {
                 return Err(Error::Malformed("timestamps are not strictly increasing"));

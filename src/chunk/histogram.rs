@@ -21,10 +21,10 @@
 use std::sync::Arc;
 
 use super::bits::{
-    BitReader, Free, push_bits, push_dod, push_signed, push_varint, push_zigzag, read_dod, read_signed, take_varint,
-    take_zigzag,
+    BitReader, FreeBits, push_bits, push_dod, push_signed, push_varint, push_zigzag, read_dod, read_signed,
+    take_varint, take_zigzag,
 };
-use super::packed::HEADER;
+use super::packed::HEADER_LEN;
 use super::{Chunk, ChunkKind, Error, StartRuns};
 use crate::model::{Columns, Histogram, ResetHint, Span};
 
@@ -33,16 +33,16 @@ const GAUGE: u8 = 1;
 /// Payload flag: the sender's counts were integers.
 const INTEGER: u8 = 2;
 /// Limit on the decoded heap size of one chunk. Encoders stay far below it.
-const DECODED_MAX: usize = 64 << 20;
+const MAX_DECODED_BYTES: usize = 64 << 20;
 /// Decoded heap size at which an encoder cuts the chunk.
-const FULL_DECODED: usize = 4 << 20;
-const FULL_SAMPLES: usize = 128;
+const TARGET_DECODED_BYTES: usize = 4 << 20;
+const MAX_SAMPLES: usize = 128;
 
 /// An open histogram chunk.
 #[derive(Debug, Clone, Default)]
 pub struct HistogramEncoder {
     buf: Vec<u8>,
-    free: Free,
+    free: FreeBits,
     count: u16,
     integer: bool,
     t: i64,
@@ -73,7 +73,7 @@ impl HistogramEncoder {
 
     /// Timestamp of the oldest sample, if any.
     pub fn first_t(&self) -> Option<i64> {
-        self.buf.get(8..HEADER).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
+        self.buf.get(8..HEADER_LEN).and_then(|b| b.first_chunk::<8>()).map(|b| i64::from_le_bytes(*b))
     }
 
     pub fn last(&self) -> Option<&Arc<Histogram>> {
@@ -83,7 +83,7 @@ impl HistogramEncoder {
     /// Whether `h` may follow the newest sample in the same chunk.
     pub fn accepts(&self, h: &Histogram) -> bool {
         let Some(last) = &self.last else { return true };
-        if self.len() >= FULL_SAMPLES || self.decoded >= FULL_DECODED || last.is_stale() {
+        if self.len() >= MAX_SAMPLES || self.decoded >= TARGET_DECODED_BYTES || last.is_stale() {
             return false;
         }
         if h.is_stale() {
@@ -96,19 +96,19 @@ impl HistogramEncoder {
             && h.schema == last.schema
             && h.zero_threshold.to_bits() == last.zero_threshold.to_bits()
             && h.custom_values == last.custom_values
-            && (gauge || (h.reset_hint != ResetHint::Reset && !falls(last, h)))
+            && (gauge || (h.reset_hint != ResetHint::Reset && !is_counter_reset(last, h)))
     }
 
     /// Appends a sample that passed [`HistogramEncoder::accepts`]. The caller must keep `t` increasing and the chunk's
     /// span below 2³² ms.
     pub fn push(&mut self, t: i64, h: Arc<Histogram>) {
-        let none = Histogram::default();
+        let empty = Histogram::default();
         let stale = h.is_stale();
-        self.decoded += weight(&h);
+        self.decoded += decoded_size(&h);
         if self.count == 0 {
             self.integer = counts_are_integers(&h);
-            self.push_head(t, &h);
-            self.push_counts(&none, &h, true);
+            self.push_header(t, &h);
+            self.push_counts(&empty, &h, true);
         } else {
             let delta = (t - self.t) as u32;
             push_dod(&mut self.buf, &mut self.free, i64::from(delta) - i64::from(self.delta));
@@ -116,7 +116,7 @@ impl HistogramEncoder {
             let last = self.last.take().unwrap_or_default();
             if stale {
                 // A stale marker is identified by its sum, so its buckets are dropped.
-                self.push_counts(&last, &Histogram { sum: h.sum, ..none }, false);
+                self.push_counts(&last, &Histogram { sum: h.sum, ..empty }, false);
             } else {
                 self.push_counts(&last, &h, false);
             }
@@ -126,7 +126,7 @@ impl HistogramEncoder {
         self.last = Some(h);
     }
 
-    fn push_head(&mut self, t: i64, h: &Histogram) {
+    fn push_header(&mut self, t: i64, h: &Histogram) {
         let flag = |on: bool, bit: u8| if on { bit } else { 0 };
         self.buf.clear();
         self.buf.extend_from_slice(&[0; 8]);
@@ -138,7 +138,7 @@ impl HistogramEncoder {
         for bound in &h.custom_values {
             self.buf.extend_from_slice(&bound.to_bits().to_le_bytes());
         }
-        self.free = Free::default();
+        self.free = FreeBits::default();
     }
 
     /// Appends layout, counts and sum relative to `last`. After a layout change, buckets are relative to 0.
@@ -152,8 +152,8 @@ impl HistogramEncoder {
         self.push_number(last.count, h.count);
         self.push_number(last.zero_count, h.zero_count);
         push_xor(&mut self.buf, &mut self.free, last.sum, h.sum);
-        for (before, now) in [(&last.positive, &h.positive), (&last.negative, &h.negative)] {
-            for (i, n) in now.iter().enumerate() {
+        for (before, current) in [(&last.positive, &h.positive), (&last.negative, &h.negative)] {
+            for (i, n) in current.iter().enumerate() {
                 let from = if same { before.get(i).copied().unwrap_or(0.0) } else { 0.0 };
                 self.push_number(from, *n);
             }
@@ -168,11 +168,11 @@ impl HistogramEncoder {
         }
     }
 
-    fn push_number(&mut self, last: f64, now: f64) {
+    fn push_number(&mut self, last: f64, current: f64) {
         if self.integer {
-            push_signed(&mut self.buf, &mut self.free, (now as i64).wrapping_sub(last as i64));
+            push_signed(&mut self.buf, &mut self.free, (current as i64).wrapping_sub(last as i64));
         } else {
-            push_xor(&mut self.buf, &mut self.free, last, now);
+            push_xor(&mut self.buf, &mut self.free, last, current);
         }
     }
 
@@ -192,30 +192,34 @@ impl HistogramEncoder {
 
 /// Heap size of a decoded histogram. This decides where chunks are cut, so it uses lengths: capacities differ between
 /// replicas.
-fn weight(h: &Histogram) -> usize {
+fn decoded_size(h: &Histogram) -> usize {
     let spans = h.positive_spans.len() + h.negative_spans.len();
     size_of::<Histogram>() + 8 * (spans + h.positive.len() + h.negative.len() + h.custom_values.len())
 }
 
 /// Whether every count round-trips through `i64`, as the integer encoding requires.
 fn counts_are_integers(h: &Histogram) -> bool {
-    let whole = |c: &f64| (*c as i64 as f64).to_bits() == c.to_bits();
-    h.integer && whole(&h.count) && whole(&h.zero_count) && h.positive.iter().all(whole) && h.negative.iter().all(whole)
+    let is_integer = |c: &f64| (*c as i64 as f64).to_bits() == c.to_bits();
+    h.integer
+        && is_integer(&h.count)
+        && is_integer(&h.zero_count)
+        && h.positive.iter().all(is_integer)
+        && h.negative.iter().all(is_integer)
 }
 
 /// Whether any count decreased from `last` to `current`.
-fn falls(last: &Histogram, now: &Histogram) -> bool {
-    now.count < last.count
-        || now.zero_count < last.zero_count
-        || side_falls((&last.positive_spans, &last.positive), (&now.positive_spans, &now.positive))
-        || side_falls((&last.negative_spans, &last.negative), (&now.negative_spans, &now.negative))
+fn is_counter_reset(last: &Histogram, current: &Histogram) -> bool {
+    current.count < last.count
+        || current.zero_count < last.zero_count
+        || any_bucket_decreased((&last.positive_spans, &last.positive), (&current.positive_spans, &current.positive))
+        || any_bucket_decreased((&last.negative_spans, &last.negative), (&current.negative_spans, &current.negative))
 }
 
-fn side_falls(last: (&[Span], &[f64]), now: (&[Span], &[f64])) -> bool {
-    if last.0 == now.0 {
-        return last.1.iter().zip(now.1).any(|(l, n)| n < l);
+fn any_bucket_decreased(last: (&[Span], &[f64]), current: (&[Span], &[f64])) -> bool {
+    if last.0 == current.0 {
+        return last.1.iter().zip(current.1).any(|(l, n)| n < l);
     }
-    let mut after = buckets(now).peekable();
+    let mut after = buckets(current).peekable();
     buckets(last).filter(|(_, count)| *count > 0.0).any(|(index, count)| {
         while after.next_if(|(i, _)| *i < index).is_some() {}
         after.next_if(|(i, _)| *i == index).is_none_or(|(_, n)| n < count)
@@ -234,8 +238,8 @@ fn buckets<'a>((spans, counts): (&'a [Span], &'a [f64])) -> impl Iterator<Item =
 }
 
 /// Writes `0` for equal bits; otherwise `1`, the leading zeros (6 bits), length − 1 (6 bits) and the significant bits.
-fn push_xor(buf: &mut Vec<u8>, free: &mut Free, last: f64, now: f64) {
-    let xor = last.to_bits() ^ now.to_bits();
+fn push_xor(buf: &mut Vec<u8>, free: &mut FreeBits, last: f64, current: f64) {
+    let xor = last.to_bits() ^ current.to_bits();
     if xor == 0 {
         return push_bits(buf, free, 0, 1);
     }
@@ -256,7 +260,7 @@ fn read_xor(r: &mut BitReader<'_>, last: f64) -> Result<f64, Error> {
     Ok(f64::from_bits(last.to_bits() ^ (r.read(bits) << (64 - leading - bits))))
 }
 
-struct Decoder<'a> {
+struct HistogramDecoder<'a> {
     r: BitReader<'a>,
     integer: bool,
     /// The previous sample; initialised from the payload header.
@@ -271,9 +275,9 @@ pub(super) fn decode(
     count: usize,
     out: &mut Columns,
 ) -> Result<(), Error> {
-    let last = read_head(&mut payload)?;
+    let last = read_header(&mut payload)?;
     let counter = last.reset_hint != ResetHint::Gauge;
-    let mut d = Decoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
+    let mut d = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
     let (mut t, mut delta, mut decoded) = (first_t, 0i64, 0usize);
     for i in 0..count {
         if i > 0 {
@@ -285,13 +289,13 @@ pub(super) fn decode(
             }
         }
         d.next()?;
-        d.r.overrun("the histograms")?;
+        d.r.check_overrun("the histograms")?;
         let mut h = d.last.clone();
         if counter {
             h.reset_hint = if i == 0 { ResetHint::Unknown } else { ResetHint::NotReset };
         }
-        decoded += weight(&h);
-        if decoded > DECODED_MAX {
+        decoded += decoded_size(&h);
+        if decoded > MAX_DECODED_BYTES {
             return Err(Error::Malformed("the decoded histograms exceed the size limit"));
         }
         out.push_histogram(t, Arc::new(h));
@@ -299,7 +303,7 @@ pub(super) fn decode(
     Ok(())
 }
 
-fn read_head(payload: &mut &[u8]) -> Result<Histogram, Error> {
+fn read_header(payload: &mut &[u8]) -> Result<Histogram, Error> {
     let len = payload.len();
     let truncated = || Error::Truncated { len, part: "the histogram header" };
     let (flags, rest) = payload.split_first().ok_or_else(truncated)?;
@@ -327,7 +331,7 @@ fn read_head(payload: &mut &[u8]) -> Result<Histogram, Error> {
     })
 }
 
-impl Decoder<'_> {
+impl HistogramDecoder<'_> {
     /// Decodes the next sample into `last`.
     fn next(&mut self) -> Result<(), Error> {
         if self.r.read_bit() {
@@ -338,7 +342,7 @@ impl Decoder<'_> {
         self.last.zero_count = self.read_number(self.last.zero_count)?;
         self.last.sum = read_xor(&mut self.r, self.last.sum)?;
         let buckets = self.last.positive.len() + self.last.negative.len();
-        if buckets > self.r.left() {
+        if buckets > self.r.remaining() {
             return Err(Error::Malformed("more buckets than the remaining data can hold"));
         }
         for i in 0..self.last.positive.len() {
@@ -362,7 +366,7 @@ impl Decoder<'_> {
         let too_many = Error::Malformed("more spans or buckets than the remaining data can hold");
         let spans = read_signed(&mut self.r);
         // A span needs at least two bits, and a bucket at least one.
-        if spans < 0 || spans as u64 > self.r.left() as u64 / 2 {
+        if spans < 0 || spans as u64 > self.r.remaining() as u64 / 2 {
             return Err(too_many);
         }
         let (mut out, mut buckets) = (Vec::with_capacity(spans as usize), 0u64);
@@ -374,7 +378,7 @@ impl Decoder<'_> {
             buckets += u64::from(length);
             out.push(Span { offset, length });
         }
-        if buckets > self.r.left() as u64 {
+        if buckets > self.r.remaining() as u64 {
             return Err(too_many);
         }
         Ok((out, vec![0.0; buckets as usize]))

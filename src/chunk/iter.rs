@@ -14,37 +14,38 @@ use crate::model::{Columns, ResetHint, TimeRange};
 #[derive(Debug, Clone)]
 pub struct ChunkCursor {
     /// Unread chunks with their indexes in the input. Sorted by descending first timestamp, so `pop` returns the next.
-    rest: Vec<(usize, Chunk)>,
+    remaining: Vec<(usize, Chunk)>,
     range: TimeRange,
 }
 
 impl ChunkCursor {
     /// Creates a cursor. `chunks` must be in commit order.
     pub fn new(chunks: impl IntoIterator<Item = Chunk>, range: TimeRange) -> Self {
-        let mut rest: Vec<_> = chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
-        rest.sort_by_key(|(rank, chunk)| std::cmp::Reverse((chunk.first_t(), *rank)));
-        Self { rest, range }
+        let mut remaining: Vec<_> =
+            chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
+        remaining.sort_by_key(|(rank, chunk)| std::cmp::Reverse((chunk.first_t(), *rank)));
+        Self { remaining, range }
     }
 
     /// Whether all chunks have been read. `false` does not guarantee more samples in the range.
     pub fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.remaining.is_empty()
     }
 
     /// An upper bound on the number of remaining samples.
     pub fn samples_left(&self) -> usize {
-        self.rest.iter().map(|(_, c)| c.len()).sum()
+        self.remaining.iter().map(|(_, c)| c.len()).sum()
     }
 
     /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
     pub fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
-        while let Some((rank, chunk)) = self.rest.pop() {
+        while let Some((rank, chunk)) = self.remaining.pop() {
             out.clear();
             let mut end = chunk.last_t();
             let overlaps = |(_, next): &mut (usize, Chunk), end: i64| next.first_t() <= end;
-            if self.rest.last_mut().is_some_and(|next| overlaps(next, end)) {
+            if self.remaining.last_mut().is_some_and(|next| overlaps(next, end)) {
                 let mut group = vec![(rank, chunk)];
-                while let Some(next) = self.rest.pop_if(|next| overlaps(next, end)) {
+                while let Some(next) = self.remaining.pop_if(|next| overlaps(next, end)) {
                     end = end.max(next.1.last_t());
                     group.push(next);
                 }
@@ -53,7 +54,7 @@ impl ChunkCursor {
             } else {
                 chunk.decode(out)?;
             }
-            restrict(out, self.range);
+            trim_to_range(out, self.range);
             if !out.is_empty() {
                 return Ok(true);
             }
@@ -76,13 +77,13 @@ fn merge_chunks(group: &[(usize, Chunk)]) -> Result<Columns, Error> {
 /// Merges `sources` in time order. For duplicate timestamps, the source listed first wins.
 pub fn merge(sources: &[Columns]) -> Columns {
     let mut out = Columns::default();
-    let mut at = vec![0usize; sources.len()];
+    let mut positions = vec![0usize; sources.len()];
     let mut from = usize::MAX;
     loop {
-        let heads = sources.iter().zip(&at).enumerate();
+        let heads = sources.iter().zip(&positions).enumerate();
         let next = heads.filter_map(|(s, (c, i))| c.timestamps.get(*i).map(|t| (*t, s))).min();
         let Some((t, s)) = next else { return out };
-        let (source, i) = (&sources[s], at[s]);
+        let (source, i) = (&sources[s], positions[s]);
         // Whether the sample has the same predecessor in the output as in its source.
         let follows = from == s;
         match source.histogram(i) {
@@ -96,7 +97,7 @@ pub fn merge(sources: &[Columns]) -> Columns {
         }
         out.set_last_start(source.start(i));
         from = s;
-        for (c, i) in sources.iter().zip(&mut at) {
+        for (c, i) in sources.iter().zip(&mut positions) {
             if c.timestamps.get(*i) == Some(&t) {
                 *i += 1;
             }
@@ -105,7 +106,7 @@ pub fn merge(sources: &[Columns]) -> Columns {
 }
 
 /// Drops the samples outside of `range`.
-fn restrict(out: &mut Columns, range: TimeRange) {
+fn trim_to_range(out: &mut Columns, range: TimeRange) {
     let from = out.timestamps.partition_point(|t| *t < range.start);
     let to = out.timestamps.partition_point(|t| *t <= range.end);
     if to < out.len() {

@@ -11,7 +11,7 @@ use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, float, histogram};
 use crate::model::{Columns, TimeRange};
 
-pub(super) const HEADER: usize = 16;
+pub(super) const HEADER_LEN: usize = 16;
 /// Flag in the kind byte: a section of start timestamps follows the payload.
 const HAS_STARTS: u8 = 0x80;
 
@@ -33,7 +33,7 @@ pub struct Chunk(Arc<[u8]>);
 impl Chunk {
     /// Copies a stored chunk and validates its header.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
-        let Some(header) = bytes.first_chunk::<HEADER>() else {
+        let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Err(Error::Truncated { len: bytes.len(), part: "the header" });
         };
         if !(1..=3).contains(&(header[0] & !HAS_STARTS)) {
@@ -54,11 +54,11 @@ impl Chunk {
         let mut arc: Arc<[u8]> = match starts.filter(|s| !s.is_empty()) {
             None => Arc::from(buf),
             Some(starts) => {
-                let mut with = buf.to_vec();
-                starts.write(&mut with);
-                let len = (with.len() - buf.len()) as u32;
-                with.extend_from_slice(&len.to_le_bytes());
-                Arc::from(with)
+                let mut with_starts = buf.to_vec();
+                starts.write(&mut with_starts);
+                let len = (with_starts.len() - buf.len()) as u32;
+                with_starts.extend_from_slice(&len.to_le_bytes());
+                Arc::from(with_starts)
             }
         };
         let flag = if starts.is_some_and(|s| !s.is_empty()) { HAS_STARTS } else { 0 };
@@ -141,14 +141,14 @@ impl Chunk {
 
     /// Splits the body into the payload and the optional start timestamps.
     fn split(&self) -> Result<(&[u8], Option<&[u8]>), Error> {
-        let body = &self.0[HEADER..];
+        let body = &self.0[HEADER_LEN..];
         if self.0[0] & HAS_STARTS == 0 {
             return Ok((body, None));
         }
         let truncated = Error::Truncated { len: self.0.len(), part: "the start timestamps" };
         let (body, len) = body.split_last_chunk::<4>().ok_or_else(|| truncated.clone())?;
-        let at = body.len().checked_sub(u32::from_le_bytes(*len) as usize).ok_or(truncated)?;
-        Ok((&body[..at], Some(&body[at..])))
+        let offset = body.len().checked_sub(u32::from_le_bytes(*len) as usize).ok_or(truncated)?;
+        Ok((&body[..offset], Some(&body[offset..])))
     }
 
     /// Appends the chunk with a length prefix, for [`Chunk::take`] to read.
@@ -160,8 +160,8 @@ impl Chunk {
     /// Consumes a chunk written by [`Chunk::write`] from the front of `data`.
     pub fn take(data: &mut &[u8]) -> Result<Self, Error> {
         let len = take_varint(data)?;
-        let whole = usize::try_from(len).ok().and_then(|len| data.split_at_checked(len));
-        let (bytes, rest) = whole.ok_or(Error::Truncated { len: data.len(), part: "a chunk" })?;
+        let parts = usize::try_from(len).ok().and_then(|len| data.split_at_checked(len));
+        let (bytes, rest) = parts.ok_or(Error::Truncated { len: data.len(), part: "a chunk" })?;
         *data = rest;
         Self::from_bytes(bytes)
     }

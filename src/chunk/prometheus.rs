@@ -9,16 +9,16 @@
 //!
 //! Source: Prometheus `tsdb/docs/format/chunks.md`.
 
-use super::bits::{Free, push_bits};
+use super::bits::{FreeBits, push_bits};
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The number of samples at which Prometheus cuts a chunk.
-pub const SAMPLES: u16 = 120;
+pub const MAX_SAMPLES: u16 = 120;
 
 /// Exponents (for a mantissa in `[0.5, 1)`) of the zero thresholds that can be encoded in one byte.
 const THRESHOLD_EXPONENTS: std::ops::RangeInclusive<i32> = -242..=11;
 /// The largest custom bound that is encoded as an integer, in thousandths.
-const MOST_THOUSANDTHS: f64 = 33_554_430.0;
+const MAX_THOUSANDTHS: f64 = 33_554_430.0;
 
 /// The encoding of a chunk. The discriminant is the wire value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,39 +40,39 @@ pub struct PrometheusChunk {
 
 /// Encodes the samples of one series, which must arrive in time order.
 #[derive(Debug, Default)]
-pub struct PrometheusChunks {
-    open: Option<Open>,
+pub struct PrometheusEncoder {
+    open: Option<OpenPrometheusChunk>,
 }
 
 #[derive(Debug)]
-struct Open {
-    out: Bits,
+struct OpenPrometheusChunk {
+    out: BitWriter,
     samples: u16,
     min_t: i64,
     t: i64,
     delta: i64,
-    kind: OpenKind,
+    kind: ValueState,
 }
 
 #[derive(Debug)]
-enum OpenKind {
+enum ValueState {
     Floats(Xor),
-    Histograms(Box<Layout>),
+    Histograms(Box<HistogramState>),
 }
 
 /// The layout shared by all histograms of a chunk, and the XOR state of count, zero count, sum and each bucket.
 #[derive(Debug)]
-struct Layout {
-    of: Histogram,
+struct HistogramState {
+    first: Histogram,
     values: Vec<Xor>,
 }
 
-impl PrometheusChunks {
+impl PrometheusEncoder {
     /// Appends a float. Returns the previous chunk if this sample starts a new one.
     pub fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
-            && open.samples < SAMPLES
-            && let OpenKind::Floats(last) = &mut open.kind
+            && open.samples < MAX_SAMPLES
+            && let ValueState::Floats(last) = &mut open.kind
         {
             let (delta, samples) = (t - open.t, open.samples);
             match samples {
@@ -80,36 +80,36 @@ impl PrometheusChunks {
                 _ => open.out.dod(delta - open.delta),
             }
             last.push(&mut open.out, v);
-            open.took(t, delta);
+            open.record_sample(t, delta);
             return None;
         }
-        let done = self.finish();
-        let mut out = Bits::with_header(2);
+        let finished = self.finish();
+        let mut out = BitWriter::with_header(2);
         out.uvarint(((t << 1) ^ (t >> 63)) as u64);
         out.bits(v.to_bits(), 64);
-        self.open = Some(Open::new(out, t, OpenKind::Floats(Xor::new(v))));
-        done
+        self.open = Some(OpenPrometheusChunk::new(out, t, ValueState::Floats(Xor::new(v))));
+        finished
     }
 
     /// Appends a histogram. Returns the previous chunk if this sample starts a new one.
     pub fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
-            && open.samples < SAMPLES
-            && let OpenKind::Histograms(layout) = &mut open.kind
-            && layout.takes(h)
+            && open.samples < MAX_SAMPLES
+            && let ValueState::Histograms(layout) = &mut open.kind
+            && layout.accepts(h)
         {
             let delta = t - open.t;
             open.out.varbit(delta - open.delta);
             let values = [h.count, h.zero_count, h.sum];
             let values = values.iter().chain(&h.positive).chain(&h.negative);
             layout.values.iter_mut().zip(values).for_each(|(last, v)| last.push(&mut open.out, *v));
-            open.took(t, delta);
+            open.record_sample(t, delta);
             return None;
         }
-        let done = self.finish();
+        let finished = self.finish();
         let stale = Histogram { sum: h.sum, ..Histogram::default() };
-        self.open = Some(Open::with_histogram(t, if h.is_stale() { &stale } else { h }));
-        done
+        self.open = Some(OpenPrometheusChunk::with_histogram(t, if h.is_stale() { &stale } else { h }));
+        finished
     }
 
     /// Finishes and returns the open chunk, if any.
@@ -117,25 +117,25 @@ impl PrometheusChunks {
         let mut open = self.open.take()?;
         open.out.buf[..2].copy_from_slice(&open.samples.to_be_bytes());
         let encoding = match open.kind {
-            OpenKind::Floats(_) => Encoding::Xor,
-            OpenKind::Histograms(_) => Encoding::FloatHistogram,
+            ValueState::Floats(_) => Encoding::Xor,
+            ValueState::Histograms(_) => Encoding::FloatHistogram,
         };
         Some(PrometheusChunk { min_t: open.min_t, max_t: open.t, encoding, bytes: open.out.buf })
     }
 }
 
-impl Open {
-    fn new(out: Bits, t: i64, kind: OpenKind) -> Self {
+impl OpenPrometheusChunk {
+    fn new(out: BitWriter, t: i64, kind: ValueState) -> Self {
         Self { out, samples: 1, min_t: t, t, delta: 0, kind }
     }
 
-    fn took(&mut self, t: i64, delta: i64) {
+    fn record_sample(&mut self, t: i64, delta: i64) {
         (self.t, self.delta) = (t, delta);
         self.samples += 1;
     }
 
     fn with_histogram(t: i64, h: &Histogram) -> Self {
-        let mut out = Bits::with_header(3);
+        let mut out = BitWriter::with_header(3);
         out.buf[2] = match h.reset_hint {
             ResetHint::Unknown => 0,
             ResetHint::NotReset => 0b0100_0000,
@@ -154,24 +154,24 @@ impl Open {
         let values = [h.count, h.zero_count, h.sum];
         let values: Vec<Xor> = values.iter().chain(&h.positive).chain(&h.negative).map(|v| Xor::new(*v)).collect();
         values.iter().for_each(|v| out.bits(v.bits, 64));
-        Self::new(out, t, OpenKind::Histograms(Box::new(Layout { of: h.clone(), values })))
+        Self::new(out, t, ValueState::Histograms(Box::new(HistogramState { first: h.clone(), values })))
     }
 }
 
-impl Layout {
+impl HistogramState {
     /// Whether a histogram can follow in the same chunk.
-    fn takes(&self, h: &Histogram) -> bool {
+    fn accepts(&self, h: &Histogram) -> bool {
         let gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
         let same = |a: &[f64], b: &[f64]| a.iter().map(|v| v.to_bits()).eq(b.iter().map(|v| v.to_bits()));
         !h.is_stale()
-            && !self.of.is_stale()
-            && gauge(h) == gauge(&self.of)
+            && !self.first.is_stale()
+            && gauge(h) == gauge(&self.first)
             && (gauge(h) || h.reset_hint == ResetHint::NotReset)
-            && h.schema == self.of.schema
-            && h.zero_threshold == self.of.zero_threshold
-            && h.positive_spans == self.of.positive_spans
-            && h.negative_spans == self.of.negative_spans
-            && same(&h.custom_values, &self.of.custom_values)
+            && h.schema == self.first.schema
+            && h.zero_threshold == self.first.zero_threshold
+            && h.positive_spans == self.first.positive_spans
+            && h.negative_spans == self.first.negative_spans
+            && same(&h.custom_values, &self.first.custom_values)
     }
 }
 
@@ -188,7 +188,7 @@ impl Xor {
         Self { bits: v.to_bits(), window: None }
     }
 
-    fn push(&mut self, out: &mut Bits, v: f64) {
+    fn push(&mut self, out: &mut BitWriter, v: f64) {
         let changed = self.bits ^ v.to_bits();
         self.bits = v.to_bits();
         if changed == 0 {
@@ -220,16 +220,16 @@ fn fits(v: i64, n: u32) -> bool {
 }
 
 #[derive(Debug)]
-struct Bits {
+struct BitWriter {
     buf: Vec<u8>,
-    free: Free,
+    free: FreeBits,
 }
 
-impl Bits {
+impl BitWriter {
     fn with_header(bytes: usize) -> Self {
         let mut buf = Vec::with_capacity(128);
         buf.resize(bytes, 0);
-        Self { buf, free: Free(0) }
+        Self { buf, free: FreeBits(0) }
     }
 
     fn bits(&mut self, value: u64, n: u32) {
@@ -318,7 +318,7 @@ impl Bits {
     /// Writes a custom bound, as an integer number of thousandths if possible.
     fn custom_bound(&mut self, bound: f64) {
         let thousandths = (bound * 1000.0).round();
-        if (0.0..=MOST_THOUSANDTHS).contains(&thousandths) && thousandths / 1000.0 == bound {
+        if (0.0..=MAX_THOUSANDTHS).contains(&thousandths) && thousandths / 1000.0 == bound {
             return self.varbit_unsigned(thousandths as u64 + 1);
         }
         self.bits(0, 1);

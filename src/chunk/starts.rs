@@ -26,13 +26,13 @@ impl StartRuns {
     }
 
     /// Records the start timestamp (0 for none) of the next sample, which is at `index` in the chunk.
-    pub fn push(&mut self, before: usize, start: i64) {
+    pub fn push(&mut self, index: usize, start: i64) {
         if self.runs.is_empty() {
             if start == 0 {
                 return;
             }
-            if before > 0 {
-                self.runs.push((before as u32, 0));
+            if index > 0 {
+                self.runs.push((index as u32, 0));
             }
         }
         match self.runs.last_mut() {

@@ -56,7 +56,7 @@ fn samples() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
 
 proptest! {
     #[test]
-    fn floats_come_back_with_their_bits(samples in samples()) {
+    fn floats_round_trip_bit_for_bit(samples in samples()) {
         let chunk = pack(&samples);
         let out = unpack(&chunk);
         prop_assert_eq!(chunk.len(), samples.len());
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_bytes_end_in_an_error_or_bounded_samples(
+    fn arbitrary_bytes_decode_to_an_error_or_bounded_samples(
         mut bytes in prop::collection::vec(any::<u8>(), 16..400),
         kind in 0u8..4,
         count in 0u16..2000,
@@ -100,7 +100,7 @@ proptest! {
     }
 
     #[test]
-    fn histograms_come_back_and_hostile_copies_never_panic(
+    fn histograms_round_trip_and_corrupt_chunks_never_panic(
         list in prop::collection::vec(histogram(), 1..40),
         at in any::<prop::sample::Index>(),
         bit in 0u8..8,
@@ -190,7 +190,7 @@ fn simple(buckets: &[u32]) -> Histogram {
 }
 
 #[test]
-fn histogram_chunks_are_cut_where_the_hints_would_lie() {
+fn histogram_chunks_are_cut_to_keep_reset_hints_correct() {
     let base = simple(&[1, 2, 3]);
     let mut encoder = HistogramEncoder::default();
     encoder.push(0, Arc::new(base.clone()));
@@ -211,7 +211,7 @@ fn histogram_chunks_are_cut_where_the_hints_would_lie() {
 }
 
 #[test]
-fn merging_overlapping_chunks_prefers_the_first_and_forgets_broken_hints() {
+fn merging_overlapping_chunks_prefers_the_first_and_clears_invalid_hints() {
     let floats = |list: &[(i64, f64)]| pack(&list.iter().map(|(t, v)| (*t, *v, 0)).collect::<Vec<_>>());
     let mut cursor = ChunkCursor::new(
         [floats(&[(10, 1.0), (30, 3.0), (40, 4.0)]), floats(&[(20, 2.0), (30, 9.0)]), floats(&[(50, 5.0)])],
@@ -235,7 +235,7 @@ fn merging_overlapping_chunks_prefers_the_first_and_forgets_broken_hints() {
 }
 
 #[test]
-fn slow_values_take_few_bits() {
+fn slowly_changing_values_compress_well() {
     let constant: Vec<_> = (0..480).map(|i| (i * 15_000, 42.0, 0)).collect();
     let counter: Vec<_> = (0..480).map(|i| (i * 15_000, (i * 3) as f64 / 100.0, 0)).collect();
     assert!(pack(&constant).bytes().len() < 160, "{}", pack(&constant).bytes().len());

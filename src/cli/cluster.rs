@@ -28,11 +28,11 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::server;
-use progress::Goal;
-use view::View;
+use progress::ChangeGoal;
+use view::ClusterStatus;
 
 /// Timeout of a status request; meta may have to elect a leader first.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout of a change, which may wait for nodes, then leaders, then the bucket.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -69,16 +69,16 @@ enum Command {
         /// Node name or id
         node: String,
         #[command(flatten)]
-        copies: Copies,
+        copies: CopiesArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Allow a drained node to hold replicas again
     Activate {
         /// Node name or id
         node: String,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Remove drained nodes from the cluster
     Remove {
@@ -93,9 +93,9 @@ enum Command {
         #[arg(long, requires = "force")]
         lose_data: bool,
         #[command(flatten)]
-        copies: Copies,
+        copies: CopiesArgs,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
     /// Flush in-memory samples to the bucket on all nodes, for example before a backup or to read them with other tools
     Flush,
@@ -104,19 +104,19 @@ enum Command {
         /// New number of shards
         shards: u32,
         #[command(flatten)]
-        wait: Wait,
+        wait: WaitArgs,
     },
 }
 
 #[derive(Debug, clap::Args)]
-struct Copies {
+struct CopiesArgs {
     /// Allow shards to end up with fewer copies than both their current count and `replication`
     #[arg(long)]
     fewer_copies: bool,
 }
 
 #[derive(Debug, clap::Args)]
-struct Wait {
+struct WaitArgs {
     /// Show progress and wait until the change is complete
     #[arg(long)]
     wait: bool,
@@ -124,98 +124,98 @@ struct Wait {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    runtime.block_on(Server { url: args.url.trim_end_matches('/').to_owned() }.carry_out(args.command))
+    runtime.block_on(ClusterClient { url: args.url.trim_end_matches('/').to_owned() }.execute(args.command))
 }
 
 /// Client for one node's cluster API.
-struct Server {
+struct ClusterClient {
     url: String,
 }
 
-impl Server {
-    async fn carry_out(&self, command: Command) -> anyhow::Result<()> {
+impl ClusterClient {
+    async fn execute(&self, command: Command) -> anyhow::Result<()> {
         match command {
             Command::Status { json: true } => {
-                say(&(serde_json::to_string_pretty(&self.ask("cluster", None).await?)? + "\n"))
+                print(&(serde_json::to_string_pretty(&self.request("cluster", None).await?)? + "\n"))
             }
-            Command::Status { json: false } => say(&table::table(&self.view().await?)),
+            Command::Status { json: false } => print(&table::table(&self.view().await?)),
             Command::Drain { node, copies, wait } => {
-                self.keeps_copies(std::slice::from_ref(&node), &copies).await?;
+                self.check_copies_kept(std::slice::from_ref(&node), &copies).await?;
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
-                say(&format!("{node} no longer accepts replicas\n"))?;
+                print(&format!("{node} no longer accepts replicas\n"))?;
                 let empty =
                     format!("{node} has no replicas: `metrolith cluster remove {node}` removes it from the cluster");
-                self.follow(Goal::Empty(node), wait, &empty).await
+                self.report_progress(ChangeGoal::Empty(node), wait, &empty).await
             }
             Command::Activate { node, wait } => {
                 self.change("activate", vec![("node", node.clone())]).await?;
-                say(&format!("{node} accepts replicas again\n"))?;
-                self.follow(Goal::Settled, wait, ALL_SETTLED).await
+                print(&format!("{node} accepts replicas again\n"))?;
+                self.report_progress(ChangeGoal::Settled, wait, ALL_SETTLED).await
             }
             Command::Remove { nodes, force, lose_data, copies, wait } => {
                 if force && !lose_data {
-                    self.keeps_copies(&nodes, &copies).await?;
+                    self.check_copies_kept(&nodes, &copies).await?;
                 }
                 let flags = [("force", force.to_string()), ("lose_data", lose_data.to_string()), copies.parameter()];
                 let form = nodes.iter().map(|node| ("node", node.clone())).chain(flags);
                 self.change("remove", form.collect()).await?;
-                say(&format!("removed from the cluster: {}. Removed nodes can now be stopped\n", nodes.join(", ")))?;
-                self.follow(Goal::Settled, wait, ALL_SETTLED).await
+                print(&format!("removed from the cluster: {}. Removed nodes can now be stopped\n", nodes.join(", ")))?;
+                self.report_progress(ChangeGoal::Settled, wait, ALL_SETTLED).await
             }
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;
-                say("all samples written so far are in the bucket\n")
+                print("all samples written so far are in the bucket\n")
             }
             Command::Reshard { shards, wait } => {
                 self.change("reshard", vec![("shards", shards.to_string())]).await?;
-                say(&format!("started an epoch of {shards} shards; series move to them as old shards are sealed\n"))?;
-                self.follow(Goal::Retired, wait, "earlier epochs are retired").await
+                print(&format!("started an epoch of {shards} shards; series move to them as old shards are sealed\n"))?;
+                self.report_progress(ChangeGoal::Retired, wait, "earlier epochs are retired").await
             }
         }
     }
 
     async fn change(&self, action: &str, form: Vec<(&'static str, String)>) -> anyhow::Result<()> {
-        self.ask(&format!("admin/cluster/{action}"), Some(form)).await.map(drop)
+        self.request(&format!("admin/cluster/{action}"), Some(form)).await.map(drop)
     }
 
-    async fn view(&self) -> anyhow::Result<View> {
-        let data = self.ask("cluster?members=all", None).await?;
+    async fn view(&self) -> anyhow::Result<ClusterStatus> {
+        let data = self.request("cluster?members=all", None).await?;
         serde_json::from_value(data).with_context(|| format!("parsing the cluster status from {}", self.url))
     }
 
     /// Fails if shards would lose copies without these nodes and the server is too old to check that itself.
-    async fn keeps_copies(&self, gone: &[String], copies: &Copies) -> anyhow::Result<()> {
+    async fn check_copies_kept(&self, leaving: &[String], copies: &CopiesArgs) -> anyhow::Result<()> {
         if copies.fewer_copies {
             return Ok(());
         }
         let view = self.view().await?;
-        match view.shortage_without(gone).filter(|_| view.protocol_level.is_none()) {
+        match view.shortage_without(leaving).filter(|_| view.protocol_level.is_none()) {
             Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
             None => Ok(()),
         }
     }
 
     /// Reports the remaining work, or waits until it is done.
-    async fn follow(&self, goal: Goal, wait: Wait, reached: &str) -> anyhow::Result<()> {
+    async fn report_progress(&self, goal: ChangeGoal, wait: WaitArgs, reached: &str) -> anyhow::Result<()> {
         if wait.wait {
             progress::wait(&goal, async || self.view().await).await?;
-            return say(&format!("{reached}\n"));
+            return print(&format!("{reached}\n"));
         }
         match self.view().await {
-            Ok(view) => match goal.missing(&view) {
-                Some(missing) => say(&format!("{missing}. See `metrolith cluster status`, or use --wait\n")),
-                None => say(&format!("{reached}\n")),
+            Ok(view) => match goal.remaining(&view) {
+                Some(missing) => print(&format!("{missing}. See `metrolith cluster status`, or use --wait\n")),
+                None => print(&format!("{reached}\n")),
             },
             // The change itself succeeded.
-            Err(e) => say(&format!("cannot fetch the progress of the change: {e:#}\n")),
+            Err(e) => print(&format!("cannot fetch the progress of the change: {e:#}\n")),
         }
     }
 
     /// Sends a request and returns the response's `data` field, or null if there is none.
-    async fn ask(&self, path: &str, form: Option<Vec<(&'static str, String)>>) -> anyhow::Result<Value> {
+    async fn request(&self, path: &str, form: Option<Vec<(&'static str, String)>>) -> anyhow::Result<Value> {
         let url = format!("{}/api/v1/{path}", self.url);
         let timeout = match form {
-            None => TIMEOUT,
+            None => STATUS_TIMEOUT,
             Some(_) if path.ends_with("/flush") => FLUSH_TIMEOUT,
             Some(_) => CHANGE_TIMEOUT,
         };
@@ -224,15 +224,17 @@ impl Server {
             Some(form) => client.post(&url).form(form),
             None => client.get(&url),
         };
-        let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
-        let status = answer.status();
-        let body = answer.bytes().await.with_context(|| format!("reading the response from {url}"))?;
+        let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+        let status = response.status();
+        let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
         if status.is_success() && body.is_empty() {
             return Ok(Value::Null);
         }
         match serde_json::from_slice::<Value>(&body) {
-            Ok(mut answer) if status.is_success() => Ok(answer["data"].take()),
-            Ok(answer) if answer["error"].is_string() => bail!("{}", answer["error"].as_str().unwrap_or_default()),
+            Ok(mut response) if status.is_success() => Ok(response["data"].take()),
+            Ok(response) if response["error"].is_string() => {
+                bail!("{}", response["error"].as_str().unwrap_or_default())
+            }
             _ => {
                 let text = String::from_utf8_lossy(&body);
                 bail!("{url} returned {status}: {}", text.trim().chars().take(300).collect::<String>())
@@ -244,14 +246,14 @@ impl Server {
 /// Printed once no replicas are moving.
 const ALL_SETTLED: &str = "all replicas are where they should be";
 
-impl Copies {
+impl CopiesArgs {
     fn parameter(&self) -> (&'static str, String) {
         ("fewer_copies", self.fewer_copies.to_string())
     }
 }
 
 /// Writes to standard output.
-fn say(text: &str) -> anyhow::Result<()> {
+fn print(text: &str) -> anyhow::Result<()> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),

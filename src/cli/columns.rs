@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 /// Escapes line breaks, control characters, and characters that reorder or restyle the surrounding text.
 pub(super) fn printable(text: &str) -> Cow<'_, str> {
-    let acts = |c: char| {
+    let needs_escape = |c: char| {
         // Invisible characters: direction marks, line separators and zero-width characters.
         let is_hidden = matches!(
             c,
@@ -17,12 +17,12 @@ pub(super) fn printable(text: &str) -> Cow<'_, str> {
         );
         c.is_control() || is_hidden
     };
-    if !text.contains(acts) {
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 16);
     for c in text.chars() {
-        if acts(c) { out.extend(c.escape_default()) } else { out.push(c) }
+        if needs_escape(c) { out.extend(c.escape_default()) } else { out.push(c) }
     }
     Cow::Owned(out)
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cell_forges_no_row_and_commands_no_terminal() {
+    fn cells_cannot_inject_rows_or_control_sequences() {
         let cells =
             [["NAME", "N"], ["b 1\nup  forged\x1b[8m", "1"], ["\u{202e}\u{9b}2J\r\t", "2"], ["größe λ 🦀 C:\\n", "3"]];
         let rows: Vec<Vec<String>> = cells.iter().map(|row| row.map(str::to_owned).to_vec()).collect();

@@ -34,21 +34,21 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
         Command::Check { file, print } => {
-            let loaded = Config::load(Some(&file), &environment::of_process, &[])?;
+            let loaded = Config::load(Some(&file), &environment::process_variable, &[])?;
             for warning in &loaded.warnings {
                 eprintln!("warning: {warning}");
             }
-            let wrong = |key: &str, what: String| config::Error::Bound { key: key.into(), what };
+            let invalid = |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), what: reason };
             let bucket = &loaded.config.bucket;
             // Opening a local bucket would create its directory.
             if !bucket.is_empty() && !bucket.starts_with("file://") {
-                Bucket::open(bucket).map_err(|e| wrong("bucket", e.to_string()))?;
+                Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
             }
-            WebConfig::open(&loaded.config.web_config_file).map_err(|e| wrong("web_config_file", e.to_string()))?;
-            let files = RuleFiles::of(&loaded.config, NodeId(0), Metrics::default());
+            WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
+            let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default());
             files
                 .groups()
-                .map_err(|why| wrong("rule_files", why.trim_start_matches("setting rule_files: ").to_owned()))?;
+                .map_err(|error| invalid("rule_files", error.trim_start_matches("setting rule_files: ").to_owned()))?;
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,
                 false => writeln!(out, "{} is valid", file.display())?,

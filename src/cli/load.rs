@@ -29,13 +29,13 @@ use crate::ingest::decode::Protocol;
 use crate::model::TenantId;
 use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
-use sender::Run;
-pub use stats::Report;
-use stats::Stats;
+use sender::LoadRun;
+pub use stats::LoadReport;
+use stats::LoadStats;
 use workload::Workload;
 
 /// Timeout of the verification query for one scrape target.
-const ANSWER: Duration = Duration::from_secs(120);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -125,17 +125,17 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 async fn check(args: &Args, log: &Path) -> anyhow::Result<()> {
     let url = write_urls(&args.url)?.swap_remove(0);
     let server = url.origin().ascii_serialization();
-    let client = server::client(&args.url)?.timeout(ANSWER).build().context("building the HTTP client")?;
-    let found = verify::verify(&client, &server, args.tenant.as_deref(), log).await?;
-    if found.missing + found.wrong > 0 {
-        bail!("{found}");
+    let client = server::client(&args.url)?.timeout(VERIFY_TIMEOUT).build().context("building the HTTP client")?;
+    let report = verify::verify(&client, &server, args.tenant.as_deref(), log).await?;
+    if report.missing + report.wrong > 0 {
+        bail!("{report}");
     }
-    writeln!(std::io::stdout(), "{found}")?;
+    writeln!(std::io::stdout(), "{report}")?;
     Ok(())
 }
 
 /// Generates load until completion or Ctrl-C, and returns the report.
-pub async fn drive(args: Args) -> anyhow::Result<Report> {
+pub async fn drive(args: Args) -> anyhow::Result<LoadReport> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
     let tenant = args.tenant.clone().unwrap_or_else(|| TenantId::anonymous().to_string());
@@ -170,7 +170,7 @@ pub async fn drive(args: Args) -> anyhow::Result<Report> {
 }
 
 /// Updates a progress line twice a second if standard error is a terminal.
-async fn progress(run: Arc<Run>) {
+async fn progress(run: Arc<LoadRun>) {
     if !std::io::stderr().is_terminal() {
         return;
     }
@@ -184,7 +184,7 @@ async fn progress(run: Arc<Run>) {
     }
 }
 
-fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
+fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<LoadRun> {
     let positive = |flag: &str, text: &str| match parse_duration_ms(text) {
         Ok(ms) if ms > 0 => Ok(ms),
         Ok(_) => bail!("--{flag}: must be greater than zero"),
@@ -206,9 +206,9 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
         None => None,
     };
     let workers = args.concurrency.min(args.series.div_ceil(args.batch));
-    Ok(Run {
+    Ok(LoadRun {
         urls: write_urls(&args.url)?,
-        turn: AtomicUsize::new(0),
+        url_index: AtomicUsize::new(0),
         tenant: args.tenant.clone(),
         protocol: if args.protocol == 2 { Protocol::V2 } else { Protocol::V1 },
         workload: Workload::new(args.seed),
@@ -226,7 +226,7 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<Run> {
             .pool_max_idle_per_host(workers as usize)
             .build()
             .context("building the HTTP client")?,
-        stats: Stats::default(),
+        stats: LoadStats::default(),
         acks,
         clock,
         stop: AtomicBool::new(false),

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use anyhow::{Context, bail};
 use clap::Subcommand;
 
-use super::serve::keep_files_from_others;
-use crate::node::repair::{Outcome, StoppedLog};
+use super::serve::restrict_umask;
+use crate::node::repair::{GroupRecovery, StoppedLog};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,14 +39,14 @@ enum Command {
 }
 
 pub fn run(args: Args) -> anyhow::Result<()> {
-    keep_files_from_others();
+    restrict_umask();
     let mut log = StoppedLog::open(&args.data_dir)?;
     if log.segments() == 0 {
-        bail!("the log in {} has no segments. {}", args.data_dir.display(), log.hindrance().unwrap_or_default());
+        bail!("the log in {} has no segments. {}", args.data_dir.display(), log.repair_blocker().unwrap_or_default());
     }
     let checked = log.check()?;
     if log.torn_bytes() > 0 {
-        say(&format!(
+        print(&format!(
             "the last write is incomplete: {} bytes at the end. Either the node was killed before it was \
              acknowledged, or these bytes are damaged\n",
             log.torn_bytes()
@@ -54,7 +54,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     if log.damage().is_empty() && checked.iter().all(|outcome| outcome.lost == 0) {
         let entries: u64 = checked.iter().map(|outcome| outcome.entries).sum();
-        return say(&format!(
+        return print(&format!(
             "the log is intact: {} segments, {} groups, {entries} entries since their snapshots\n",
             log.segments(),
             checked.len()
@@ -63,12 +63,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     for damage in log.damage() {
         let bytes =
             if damage.to == u64::MAX { String::new() } else { format!(", bytes {} to {}", damage.from, damage.to) };
-        say(&format!("damaged: {}{bytes}\n", damage.file.display()))?;
+        print(&format!("damaged: {}{bytes}\n", damage.file.display()))?;
     }
     match args.command {
         Command::Check => {
-            say(&checked.iter().map(text).collect::<String>())?;
-            match log.hindrance() {
+            print(&checked.iter().map(text).collect::<String>())?;
+            match log.repair_blocker() {
                 None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
                 Some(hindrance) => bail!("the log is damaged, and {hindrance}"),
             }
@@ -77,15 +77,15 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
             let (outcomes, damaged) = runtime.block_on(log.repair())?;
-            say(&outcomes.iter().map(text).collect::<String>())?;
-            say(&format!("repaired. The damaged log is in {}: remove it when no longer needed\n", damaged.display()))
+            print(&outcomes.iter().map(text).collect::<String>())?;
+            print(&format!("repaired. The damaged log is in {}: remove it when no longer needed\n", damaged.display()))
         }
     }
 }
 
 /// Describes a group's losses in one line; empty if it lost nothing.
-fn text(outcome: &Outcome) -> String {
-    let Outcome { group, entries, lost, lost_samples } = outcome;
+fn text(outcome: &GroupRecovery) -> String {
+    let GroupRecovery { group, entries, lost, lost_samples } = outcome;
     match (lost, lost_samples) {
         (0, _) => String::new(),
         (_, 0) => format!("{group}: {lost} entries are lost, {entries} are intact\n"),
@@ -96,6 +96,6 @@ fn text(outcome: &Outcome) -> String {
     }
 }
 
-fn say(text: &str) -> anyhow::Result<()> {
+fn print(text: &str) -> anyhow::Result<()> {
     std::io::stdout().lock().write_all(text.as_bytes()).context("writing to standard output")
 }

@@ -94,7 +94,7 @@ pub fn run() -> ExitCode {
         Err(error) => {
             eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
             // These errors would recur, so exit with the code that service managers do not restart on.
-            let is_final = error.is::<crate::config::Error>() || error.is::<crate::node::Refused>();
+            let is_final = error.is::<crate::config::Error>() || error.is::<crate::node::PermanentFailure>();
             ExitCode::from(if is_final { 2 } else { 1 })
         }
     }

@@ -19,7 +19,7 @@ use clap::ValueEnum;
 use super::columns::printable;
 use super::server;
 use crate::env::{Clock, SystemClock};
-use answer::Answer;
+use answer::ParsedResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -31,7 +31,7 @@ Examples:
 Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub enum QueryFormat {
     /// Aligned columns
     Table,
     /// The response's `data`, indented; the only format that preserves every label exactly
@@ -68,7 +68,7 @@ pub struct Args {
     step: Option<String>,
     /// Output format
     #[arg(long, value_enum, default_value = "table")]
-    format: Format,
+    format: QueryFormat,
     /// Give up after this long
     #[arg(long, default_value = "2m")]
     timeout: String,
@@ -77,8 +77,8 @@ pub struct Args {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let timeout = when::duration_ms(&args.timeout).context("--timeout")?;
-    let request = Request::new(&args, SystemClock::new().now_ms())?;
-    let body = runtime.block_on(ask(&args, &request, Duration::from_millis(timeout.unsigned_abs())))?;
+    let request = QueryForm::new(&args, SystemClock::new().now_ms())?;
+    let body = runtime.block_on(send_query(&args, &request, Duration::from_millis(timeout.unsigned_abs())))?;
     let reply = answer::parse(&body)?;
     for (word, texts) in [("warning", &reply.warnings), ("info", &reply.infos)] {
         for text in texts {
@@ -88,10 +88,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let stdout = std::io::stdout();
     let screen = Screen::of(&stdout);
     let text = match args.format {
-        Format::Json => format!("{}\n", serde_json::to_string_pretty(&reply.data)?),
-        Format::Csv => grid::csv(&Answer::from_data(&reply.data)?),
-        Format::Table => grid::table(&Answer::from_data(&reply.data)?, screen.width),
-        Format::Plot => plot::draw(&Answer::from_data(&reply.data)?, screen)?,
+        QueryFormat::Json => format!("{}\n", serde_json::to_string_pretty(&reply.data)?),
+        QueryFormat::Csv => grid::csv(&ParsedResult::from_data(&reply.data)?),
+        QueryFormat::Table => grid::table(&ParsedResult::from_data(&reply.data)?, screen.width),
+        QueryFormat::Plot => plot::draw(&ParsedResult::from_data(&reply.data)?, screen)?,
     };
     match stdout.lock().write_all(text.as_bytes()) {
         // The reader closed the pipe (`| head`).
@@ -118,20 +118,20 @@ impl Screen {
 
 /// Path and form fields of a query request.
 #[derive(Debug, PartialEq)]
-struct Request {
+struct QueryForm {
     path: &'static str,
     form: Vec<(&'static str, String)>,
 }
 
-impl Request {
+impl QueryForm {
     fn new(args: &Args, now_ms: i64) -> anyhow::Result<Self> {
-        let at = |text: &Option<String>, flag: &str, otherwise: i64| match text {
+        let at = |text: &Option<String>, flag: &str, fallback: i64| match text {
             Some(text) => when::parse_ms(text, now_ms).with_context(|| format!("--{flag}")),
-            None => Ok(otherwise),
+            None => Ok(fallback),
         };
         let mut form = vec![("query", args.expr.clone()), ("timeout", args.timeout.clone())];
         let ranged = args.start.is_some() || args.end.is_some() || args.step.is_some();
-        if !ranged && (args.format != Format::Plot || args.time.is_some()) {
+        if !ranged && (args.format != QueryFormat::Plot || args.time.is_some()) {
             form.push(("time", when::seconds(at(&args.time, "time", now_ms)?)));
             return Ok(Self { path: "query", form });
         }
@@ -154,7 +154,7 @@ impl Request {
     }
 }
 
-async fn ask(args: &Args, request: &Request, timeout: Duration) -> anyhow::Result<Vec<u8>> {
+async fn send_query(args: &Args, request: &QueryForm, timeout: Duration) -> anyhow::Result<Vec<u8>> {
     let url = format!("{}/api/v1/{}", args.url.trim_end_matches('/'), request.path);
     // The server has the same timeout and a better error message, so let it time out first.
     let client = server::client(&args.url)?.timeout(timeout + Duration::from_secs(5)).build()?;
@@ -162,9 +162,9 @@ async fn ask(args: &Args, request: &Request, timeout: Duration) -> anyhow::Resul
     if let Some(tenant) = &args.tenant {
         post = post.header("X-Scope-OrgID", tenant);
     }
-    let answer = post.send().await.with_context(|| format!("asking {url}"))?;
-    let status = answer.status();
-    let body = answer.bytes().await.with_context(|| format!("reading the response from {url}"))?;
+    let response = post.send().await.with_context(|| format!("asking {url}"))?;
+    let status = response.status();
+    let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
     if !status.is_success() && serde_json::from_slice::<serde_json::Value>(&body).is_err() {
         let text = String::from_utf8_lossy(&body);
         bail!("{url} returned {status}: {}", text.trim().chars().take(300).collect::<String>());

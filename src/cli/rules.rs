@@ -90,7 +90,7 @@ struct BackfillArgs {
 
 /// Options for parsing rule files.
 #[derive(Debug, Clone, clap::Args)]
-struct Reading {
+struct ParsingArgs {
     /// Ignore unknown fields
     #[arg(long)]
     ignore_unknown_fields: bool,
@@ -99,7 +99,7 @@ struct Reading {
     experimental: bool,
 }
 
-impl Reading {
+impl ParsingArgs {
     fn parse(&self) -> ParseOptions {
         if self.experimental { ParseOptions::all() } else { ParseOptions::default() }
     }
@@ -116,7 +116,7 @@ struct CheckArgs {
     #[arg(long)]
     lint_fatal: bool,
     #[command(flatten)]
-    reading: Reading,
+    reading: ParsingArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -144,7 +144,7 @@ struct TestArgs {
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
     #[command(flatten)]
-    reading: Reading,
+    reading: ParsingArgs,
 }
 
 pub fn run(args: Args) -> ExitCode {

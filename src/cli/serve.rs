@@ -91,10 +91,10 @@ impl clap::FromArgMatches for Args {
 
 /// Runs a node until shutdown.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    keep_files_from_others();
+    restrict_umask();
     let memory = container::memory_limit();
     let load = move || {
-        let mut loaded = Config::load(args.config.as_deref(), &environment::of_process, &args.flags)?;
+        let mut loaded = Config::load(args.config.as_deref(), &environment::process_variable, &args.flags)?;
         let fitted = memory.map_or_else(Vec::new, |bytes| loaded.fit_into(bytes));
         Ok::<_, config::Error>((loaded, fitted))
     };
@@ -110,12 +110,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     descriptors::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     let config = LiveConfig::new(loaded, Box::new(move || Ok(load()?.0)), Box::new(move |level| filter.set(level)));
-    to_the_end(runtime, node::run(config, telemetry::Root::new()))
+    run_and_leak_runtime(runtime, node::run(config, telemetry::RootRegistry::new()))
 }
 
 /// Restricts new files to 0640 and directories to 0750, or less if the inherited umask is stricter. The log, snapshots,
 /// cache and a local bucket hold customer data. Libraries create some of these files, hence a process-wide umask.
-pub(super) fn keep_files_from_others() {
+pub(super) fn restrict_umask() {
     // The umask can only be read by replacing it. That is safe here because no other thread exists yet.
     let inherited = umask(Mode::all());
     umask(inherited | Mode::WGRP | Mode::RWXO);
@@ -123,10 +123,10 @@ pub(super) fn keep_files_from_others() {
 
 /// Runs `work` and leaks the runtime; the process must exit afterwards. An abandoned query may still be waiting for the
 /// bucket on its own thread, and would panic if the runtime shut down.
-fn to_the_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
-    let ended = runtime.block_on(work);
+fn run_and_leak_runtime<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
+    let output = runtime.block_on(work);
     std::mem::forget(runtime);
-    ended
+    output
 }
 
 #[cfg(test)]
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_nobody_waits_for_any_more_does_not_panic_at_the_end() {
+    fn abandoned_work_does_not_panic_at_exit() {
         let (turns, seen) = std::sync::mpsc::channel();
         let waits = async move {
             while turns.send(()).is_ok() {
@@ -162,7 +162,7 @@ mod tests {
             let handle = tokio::runtime::Handle::current();
             tokio::task::spawn_blocking(move || handle.block_on(waits));
         };
-        to_the_end(Runtime::new().unwrap(), start);
+        run_and_leak_runtime(Runtime::new().unwrap(), start);
         let still = seen.try_iter().count();
         assert_eq!(seen.iter().take(3).count(), 3, "ended after {still}");
     }

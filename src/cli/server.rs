@@ -11,21 +11,24 @@ use url::{Host, Url};
 pub fn addresses(text: &str) -> Result<String, String> {
     let address = |text: &str| {
         let text = text.trim();
-        let whole = match text.starts_with(':') {
+        let full_url = match text.starts_with(':') {
             true => format!("http://127.0.0.1{text}"),
             false if text.contains("://") => text.to_owned(),
             false => format!("http://{text}"),
         };
         let is_server =
             |url: Url| matches!(url.scheme(), "http" | "https") && url.has_host() && !url.cannot_be_a_base();
-        let wrong = || format!("expected a server such as http://127.0.0.1:9009, got {text:?}");
-        Url::parse(&whole).is_ok_and(is_server).then(|| whole.trim_end_matches('/').to_owned()).ok_or_else(wrong)
+        let invalid = || format!("expected a server such as http://127.0.0.1:9009, got {text:?}");
+        Url::parse(&full_url)
+            .is_ok_and(is_server)
+            .then(|| full_url.trim_end_matches('/').to_owned())
+            .ok_or_else(invalid)
     };
     Ok(text.split(',').map(address).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
 /// Environment variable holding the `Authorization` header. Credentials may also be given in the URL.
-const LOGIN: &str = "METROLITH_AUTHORIZATION";
+const AUTHORIZATION_VARIABLE: &str = "METROLITH_AUTHORIZATION";
 
 /// Masks the passwords of all URLs in `text`.
 pub fn without_passwords(text: &str) -> String {
@@ -49,20 +52,20 @@ pub fn without_passwords(text: &str) -> String {
 
 /// Returns a client builder with the authorisation and proxy settings for these servers.
 pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
-    let is_here = |url: &str| match Url::parse(url).ok().as_ref().and_then(Url::host) {
+    let is_loopback = |url: &str| match Url::parse(url).ok().as_ref().and_then(Url::host) {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(ip)) => ip.is_loopback(),
         Some(Host::Ipv6(ip)) => ip.is_loopback(),
         None => false,
     };
     let mut builder = ClientBuilder::new();
-    if let Ok(login) = std::env::var(LOGIN) {
+    if let Ok(login) = std::env::var(AUTHORIZATION_VARIABLE) {
         let mut login: HeaderValue =
-            login.trim().parse().with_context(|| format!("{LOGIN} cannot be sent as a header"))?;
+            login.trim().parse().with_context(|| format!("{AUTHORIZATION_VARIABLE} cannot be sent as a header"))?;
         login.set_sensitive(true);
         builder = builder.default_headers([(AUTHORIZATION, login)].into_iter().collect());
     }
-    Ok(if urls.split(',').all(is_here) { builder.no_proxy() } else { builder })
+    Ok(if urls.split(',').all(is_loopback) { builder.no_proxy() } else { builder })
 }
 
 #[cfg(test)]
@@ -71,24 +74,24 @@ mod tests {
 
     #[test]
     fn passwords_are_not_shown() {
-        let said = "asking https://admin:b@d:1@a:9/x: error for url (http://u:p@b/) after http://c:9009";
+        let message = "asking https://admin:b@d:1@a:9/x: error for url (http://u:p@b/) after http://c:9009";
         let shown = "asking https://admin:***@a:9/x: error for url (http://u:***@b/) after http://c:9009";
-        assert_eq!(without_passwords(said), shown);
+        assert_eq!(without_passwords(message), shown);
     }
 
     #[test]
-    fn servers_are_taken_as_people_write_them() {
-        for (text, wanted) in [
+    fn shorthand_addresses_are_normalised() {
+        for (text, expected) in [
             ("localhost:9009", "http://localhost:9009"),
             ("127.0.0.1:9009/", "http://127.0.0.1:9009"),
             (":9009", "http://127.0.0.1:9009"),
             ("metrics.example.com", "http://metrics.example.com"),
             ("https://a/prefix/, b:1", "https://a/prefix,http://b:1"),
         ] {
-            assert_eq!(addresses(text).as_deref(), Ok(wanted));
+            assert_eq!(addresses(text).as_deref(), Ok(expected));
         }
-        for wrong in ["", "a:1,", "ftp://a", "http://", "a b"] {
-            assert!(addresses(wrong).unwrap_err().contains("http://127.0.0.1:9009"), "{wrong}");
+        for invalid in ["", "a:1,", "ftp://a", "http://", "a b"] {
+            assert!(addresses(invalid).unwrap_err().contains("http://127.0.0.1:9009"), "{invalid}");
         }
     }
 }

@@ -65,7 +65,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct RepairArgs {
     #[command(flatten)]
-    place: Place,
+    place: BucketArgs,
     /// Check only this tenant's table
     #[arg(long)]
     tenant: Option<String>,
@@ -77,7 +77,7 @@ struct RepairArgs {
 #[derive(Debug, clap::Args)]
 struct LsArgs {
     #[command(flatten)]
-    place: Place,
+    place: BucketArgs,
     /// List the blocks of this tenant's table
     #[arg(long)]
     tenant: Option<String>,
@@ -86,7 +86,7 @@ struct LsArgs {
 #[derive(Debug, clap::Args)]
 struct InspectArgs {
     #[command(flatten)]
-    place: Place,
+    place: BucketArgs,
     /// Tenant that owns the block [default: search all tenants]
     #[arg(long)]
     tenant: Option<String>,
@@ -96,17 +96,17 @@ struct InspectArgs {
 
 /// The bucket and the output format.
 #[derive(Debug, clap::Args)]
-struct Place {
+struct BucketArgs {
     /// Bucket: a directory, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
     #[arg(long, value_name = "URL", default_value = "file://./data/bucket")]
     bucket: String,
     /// Output format
     #[arg(long, value_enum, default_value = "table")]
-    format: Format,
+    format: TableFormat,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Format {
+enum TableFormat {
     /// Human-readable aligned columns
     Table,
     /// Raw numbers: bytes and Unix milliseconds
@@ -130,14 +130,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// An existing bucket and its tables.
-struct Opened {
+struct BucketTables {
     bucket: Bucket,
     tables: Tables,
 }
 
-impl Opened {
-    fn new(place: &Place) -> anyhow::Result<Self> {
-        let url = &config::bucket_url(&place.bucket).context("--bucket")?;
+impl BucketTables {
+    fn new(common: &BucketArgs) -> anyhow::Result<Self> {
+        let url = &config::bucket_url(&common.bucket).context("--bucket")?;
         // Opening would create the directory. For a reader, a missing directory means that the URL is wrong.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
@@ -170,11 +170,11 @@ impl Opened {
 }
 
 /// Lists up to `limit` of `names`, most similar to `name` first.
-fn nearest(name: &str, names: &[&str], most: usize) -> String {
+fn nearest(name: &str, names: &[&str], limit: usize) -> String {
     let mut scored: Vec<(f64, &str)> =
         names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
     scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
-    let shown: Vec<&str> = scored.iter().take(most).map(|(_, n)| *n).collect();
+    let shown: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
     let rest = names.len() - shown.len();
     shown.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }
 }

@@ -26,15 +26,15 @@ use futures::{StreamExt, TryStreamExt, stream};
 use object_store::ObjectStore;
 use parking_lot::Mutex;
 
-use super::merge::{Input, Merge};
-use super::plan::{Job, MAX_BLOCK_SAMPLES, RAW, Ripe, jobs, rank};
+use super::merge::{MergeInput, SeriesMerger};
+use super::plan::{CompactionJob, Eligibility, MAX_BLOCK_SAMPLES, RAW, jobs, rank};
 use super::{CompactError, Metrics};
 use crate::block::{BlockReader, BlockWriter, SeriesInput, WriterOptions};
 use crate::config::LiveConfig;
 use crate::env::{Clock, crash, work};
 use crate::error::{HasKind, Kind};
 use crate::meta::upgrade::schema_for;
-use crate::meta::{self, Answer, Command, Commit, Held, Leases, Views};
+use crate::meta::{self, Command, Commit, LeaseGuard, Leases, MetaReply, Views};
 use crate::model::{BlockName, NodeId, TenantId, TimeRange};
 use crate::store::catalog::actions::{BlockTags, TableSchema};
 use crate::store::catalog::snapshot::Block;
@@ -43,9 +43,9 @@ use crate::store::layout::{self, DataFile, TableDir};
 use crate::store::{Bucket, catalog};
 
 /// Retry interval for recording the cluster's time in meta for the first time.
-const FIRST_NOTE_INTERVAL: Duration = Duration::from_secs(1);
+const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of blocks opened concurrently.
-const IN_FLIGHT: usize = 8;
+const OPEN_CONCURRENCY: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
 pub struct CompactOptions {
@@ -59,7 +59,7 @@ pub struct CompactOptions {
 
 /// Statistics of one compaction pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
-pub struct Compacted {
+pub struct CompactionSummary {
     /// Periods compacted, summed over all tenants.
     pub periods: u64,
     /// Blocks that were merged.
@@ -91,56 +91,56 @@ pub struct Compactor {
     pub options: CompactOptions,
     pub metrics: Metrics,
     /// Held during a pass, so that passes do not overlap.
-    pub pass: tokio::sync::Mutex<()>,
+    pub pass_lock: tokio::sync::Mutex<()>,
     /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
     /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
-    pub disputes: Mutex<BTreeMap<TenantId, Duration>>,
+    pub retention_mismatches: Mutex<BTreeMap<TenantId, Duration>>,
 }
 
 impl Compactor {
     /// Runs a pass every interval, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
-            let mut left = self.options.interval;
+            let mut remaining = self.options.interval;
             // A new cluster records the time early, before it has data that a wrong clock could expire.
-            while self.views.current().time.is_none() && left > FIRST_NOTE_INTERVAL {
-                tokio::time::sleep(FIRST_NOTE_INTERVAL).await;
-                left -= FIRST_NOTE_INTERVAL;
+            while self.views.current().time.is_none() && remaining > RECORD_TIME_RETRY_INTERVAL {
+                tokio::time::sleep(RECORD_TIME_RETRY_INTERVAL).await;
+                remaining -= RECORD_TIME_RETRY_INTERVAL;
                 if let Err(e) = self.expiry_time().await {
                     tracing::debug!(error = %e, "cannot record the time in meta yet");
                 }
             }
-            tokio::time::sleep(left).await;
+            tokio::time::sleep(remaining).await;
             let (now, quiet) = (self.clock.now_ms(), self.options.quiet.as_millis() as i64);
-            let ripe = Ripe {
+            let eligibility = Eligibility {
                 // Allow for the out-of-order window, the flush after it, and the quiet time of the new block.
                 ended_by_ms: now - self.options.out_of_order_ms - quiet,
                 quiet_since_ms: now - quiet,
             };
-            self.compact(ripe).await;
+            self.compact(eligibility).await;
         }
     }
 
     /// Compacts every eligible period of every tenant. Failures are logged, and retried in the next pass.
-    pub async fn compact(&self, ripe: Ripe) -> Compacted {
-        let _one = self.pass.lock().await;
+    pub async fn compact(&self, eligibility: Eligibility) -> CompactionSummary {
+        let _guard = self.pass_lock.lock().await;
         // Retry missing blocks: their mount may have been temporarily unavailable.
         self.quarantined.lock().retain(|_, kind| *kind == Kind::Corrupt);
-        let mut done = Compacted::default();
+        let mut summary = CompactionSummary::default();
         let now = self.expiry_time().await.unwrap_or_else(|e| {
             tracing::warn!(error = %e, "cannot read the bucket's time, skipping retention in this pass");
             None
         });
         let tenants: Vec<TenantId> = self.views.current().tables.keys().cloned().collect();
         for tenant in tenants {
-            if let Err(e) = self.compact_tenant(&tenant, ripe, now, &mut done).await {
-                done.failed += 1;
+            if let Err(e) = self.compact_tenant(&tenant, eligibility, now, &mut summary).await {
+                summary.failed += 1;
                 self.metrics.failures.inc();
                 tracing::warn!(%tenant, error = %e, "compaction failed, retrying in the next pass");
             }
         }
-        done
+        summary
     }
 
     /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. Skips the table if
@@ -148,32 +148,32 @@ impl Compactor {
     async fn compact_tenant(
         &self,
         tenant: &TenantId,
-        ripe: Ripe,
+        eligibility: Eligibility,
         now: Option<i64>,
-        done: &mut Compacted,
+        summary: &mut CompactionSummary,
     ) -> Result<(), CompactError> {
         self.meta.barrier().await?;
-        if self.next_job(tenant, ripe).await?.is_none() && !self.has_expired(tenant, now).await? {
+        if self.next_job(tenant, eligibility).await?.is_none() && !self.has_expired_blocks(tenant, now).await? {
             return Ok(());
         }
-        let lease = self.leases.take(&layout::compaction_of(tenant)).await.map_err(CompactError::Lease)?;
+        let lease = self.leases.acquire(&layout::compaction_app_id(tenant)).await.map_err(CompactError::Lease)?;
         let Some(lease) = lease else {
-            done.elsewhere += 1;
+            summary.elsewhere += 1;
             return Ok(());
         };
-        done.expired += self.expire(tenant, now, &lease).await?;
+        summary.expired += self.expire(tenant, now, &lease).await?;
         loop {
-            match self.compact_period(tenant, ripe, &lease).await {
+            match self.compact_period(tenant, eligibility, &lease).await {
                 Ok(Some(blocks)) => {
-                    done.periods += 1;
-                    done.blocks += blocks as u64;
+                    summary.periods += 1;
+                    summary.blocks += blocks as u64;
                 }
                 Ok(None) => return Ok(()),
                 Err(CompactError::Block { block, source })
                     if matches!(source.kind(), Kind::Corrupt | Kind::NotFound) =>
                 {
-                    let what = "block cannot be read and is excluded from compaction: compare it with a backup";
-                    tracing::error!(%tenant, %block, error = %source, "{what}");
+                    let message = "block cannot be read and is excluded from compaction: compare it with a backup";
+                    tracing::error!(%tenant, %block, error = %source, "{message}");
                     let mut quarantined = self.quarantined.lock();
                     quarantined.insert(block, source.kind());
                     self.metrics.quarantined.set(quarantined.len() as i64);
@@ -187,7 +187,7 @@ impl Compactor {
     pub(super) async fn table(&self, tenant: &TenantId) -> Result<Option<(Arc<TableSnapshot>, u64)>, CompactError> {
         let state = self.views.current();
         let Some(table) = state.tables.get(tenant) else { return Ok(None) };
-        let sequence = state.applications.get(&layout::compaction_of(tenant)).map_or(1, |last| last + 1);
+        let sequence = state.applications.get(&layout::compaction_app_id(tenant)).map_or(1, |last| last + 1);
         let snapshot = self.tables.at(&table.dir(tenant), table.version, |version| table.pending_at(version)).await?;
         Ok(Some((snapshot, sequence)))
     }
@@ -196,51 +196,57 @@ impl Compactor {
     async fn next_job(
         &self,
         tenant: &TenantId,
-        ripe: Ripe,
-    ) -> Result<Option<(Job, Arc<TableSnapshot>, u64)>, CompactError> {
+        eligibility: Eligibility,
+    ) -> Result<Option<(CompactionJob, Arc<TableSnapshot>, u64)>, CompactError> {
         let Some((snapshot, sequence)) = self.table(tenant).await? else { return Ok(None) };
         let quarantined = self.quarantined.lock().keys().cloned().collect();
         let longest_ms = self.config.limits_of(tenant).longest_block_ms();
-        let job = jobs(&snapshot, ripe, &quarantined, longest_ms).into_iter().next();
+        let job = jobs(&snapshot, eligibility, &quarantined, longest_ms).into_iter().next();
         Ok(job.map(|job| (job, snapshot, sequence)))
     }
 
     /// Compacts a tenant's oldest eligible period, if any. Returns the number of input blocks.
-    async fn compact_period(&self, tenant: &TenantId, ripe: Ripe, lease: &Held) -> Result<Option<usize>, CompactError> {
+    async fn compact_period(
+        &self,
+        tenant: &TenantId,
+        eligibility: Eligibility,
+        lease: &LeaseGuard,
+    ) -> Result<Option<usize>, CompactError> {
         self.meta.barrier().await?;
-        let Some((job, snapshot, sequence)) = self.next_job(tenant, ripe).await? else { return Ok(None) };
-        let began = self.clock.monotonic();
+        let Some((job, snapshot, sequence)) = self.next_job(tenant, eligibility).await? else { return Ok(None) };
+        let started = self.clock.monotonic();
         let uploaded_ms = self.clock.now_ms();
         let inputs = self.open(&job).await?;
-        let (dir, naming) = (snapshot.dir().clone(), Naming { start: job.start, length: job.length, sequence });
-        let rewrite = Rewrite { dir, naming, bucket: self.bucket.clone(), modified_ms: uploaded_ms };
-        let merging = async move { rewrite.run(inputs).await };
-        let adds = work::apart(merging).await.map_err(|_| CompactError::Stopping)??;
+        let (dir, naming) = (snapshot.dir().clone(), OutputNaming { start: job.start, length: job.length, sequence });
+        let rewriter = BlockRewriter { dir, naming, bucket: self.bucket.clone(), modified_ms: uploaded_ms };
+        let merging = async move { rewriter.run(inputs).await };
+        let adds = work::offload(merging).await.map_err(|_| CompactError::Stopping)??;
         let bytes_out: u64 = adds.iter().map(|add| add.size).sum();
         crash::point("compact-uploaded");
-        if !lease.is_mine() {
-            return Err(CompactError::Overtaken);
+        if !lease.is_valid() {
+            return Err(CompactError::Superseded);
         }
-        let app = layout::compaction_of(tenant);
+        let app = layout::compaction_app_id(tenant);
         self.commit(tenant, app, sequence, uploaded_ms, &adds, &removes(&snapshot, &job.blocks, false)).await?;
         crash::point("compact-committed");
-        let took = self.clock.monotonic().saturating_sub(began);
+        let elapsed = self.clock.monotonic().saturating_sub(started);
         let samples = job.blocks.iter().map(|b| b.tags.samples).sum();
         let bytes_in = job.blocks.iter().map(|b| b.bytes()).sum();
-        self.metrics.compacted(job.blocks.len(), samples, bytes_in, bytes_out, took);
+        self.metrics.record_compaction(job.blocks.len(), samples, bytes_in, bytes_out, elapsed);
         let (start, hours, blocks) = (job.start, job.length / 3_600_000, job.blocks.len());
         tracing::info!(%tenant, start, hours, blocks, samples, bytes_in, bytes_out, "compacted");
         Ok(Some(blocks))
     }
 
-    async fn open(&self, job: &Job) -> Result<Vec<Input>, CompactError> {
+    async fn open(&self, job: &CompactionJob) -> Result<Vec<MergeInput>, CompactError> {
         let opened = job.blocks.clone().into_iter().map(|block| async move {
-            let broken = |source| CompactError::Block { block: block.name.clone(), source };
+            let block_error = |source| CompactError::Block { block: block.name.clone(), source };
             let store: Arc<dyn ObjectStore> = Arc::clone(self.bucket.store());
-            let reader = BlockReader::open(store, block.file_refs().map_err(broken)?).await.map_err(broken)?;
-            Ok::<_, CompactError>(Input { name: block.name.clone(), rank: rank(&block), reader })
+            let reader =
+                BlockReader::open(store, block.file_refs().map_err(block_error)?).await.map_err(block_error)?;
+            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: rank(&block), reader })
         });
-        stream::iter(opened).buffered(IN_FLIGHT).try_collect().await
+        stream::iter(opened).buffered(OPEN_CONCURRENCY).try_collect().await
     }
 
     pub(super) async fn commit(
@@ -256,11 +262,11 @@ impl Compactor {
         let mut commit = Commit::new(app, sequence, self.clock.now_ms(), uploaded_ms, schema);
         commit.table(tenant.clone(), adds, removes);
         let reply = self.meta.propose_entry(Command::Commit(commit).encode()).await?;
-        match Answer::decode(&reply) {
-            Ok(Answer::Committed(committed)) if committed.repeat => Err(CompactError::Overtaken),
-            Ok(Answer::Committed(_)) => Ok(()),
-            Ok(Answer::Refused(refusal)) => Err(refusal.into()),
-            Ok(Answer::Done | Answer::Joined { .. } | Answer::Leased(_)) => {
+        match MetaReply::decode(&reply) {
+            Ok(MetaReply::Committed(committed)) if committed.repeat => Err(CompactError::Superseded),
+            Ok(MetaReply::Committed(_)) => Ok(()),
+            Ok(MetaReply::Refused(refusal)) => Err(refusal.into()),
+            Ok(MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_)) => {
                 Err(CompactError::Refused("meta's reply contains no table versions".into()))
             }
             Err(e) => Err(CompactError::Refused(e.to_string())),
@@ -270,24 +276,24 @@ impl Compactor {
 
 /// The period and sequence number that identify the output blocks.
 #[derive(Debug, Clone, Copy)]
-struct Naming {
+struct OutputNaming {
     start: i64,
     length: i64,
     sequence: u64,
 }
 
 /// Merges the input blocks and uploads the output.
-struct Rewrite {
+struct BlockRewriter {
     dir: TableDir,
-    naming: Naming,
+    naming: OutputNaming,
     bucket: Bucket,
     modified_ms: i64,
 }
 
-impl Rewrite {
+impl BlockRewriter {
     /// Splits a large period into several blocks. Each is uploaded and freed before the next one starts.
-    async fn run(&self, inputs: Vec<Input>) -> Result<Vec<AddFile>, CompactError> {
-        let mut merge = Merge::new(inputs).await?;
+    async fn run(&self, inputs: Vec<MergeInput>) -> Result<Vec<AddFile>, CompactError> {
+        let mut merge = SeriesMerger::new(inputs).await?;
         let (mut adds, mut open, mut samples, mut parts) = (Vec::new(), None, 0, 0);
         while let Some(series) = merge.next().await? {
             let writer = match &mut open {
@@ -312,7 +318,7 @@ impl Rewrite {
     }
 
     fn options(&self, part: usize) -> WriterOptions {
-        let Naming { start, length, sequence } = self.naming;
+        let OutputNaming { start, length, sequence } = self.naming;
         let name = BlockName::of_compaction(start, sequence, part);
         WriterOptions::flush(name).spanning(length).for_tenant(self.dir.tenant())
     }

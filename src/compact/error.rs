@@ -31,7 +31,7 @@ pub enum CompactError {
     Lease(crate::error::Error),
     /// Another compaction of the table committed first, or this node lost the lease.
     #[error("another node is compacting the table")]
-    Overtaken,
+    Superseded,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -49,7 +49,7 @@ impl HasKind for CompactError {
             Self::Store(e) => e.kind(),
             Self::Raft(e) => e.kind(),
             Self::Lease(e) => e.kind(),
-            Self::Refused(_) | Self::Overtaken | Self::Stopping => Kind::Unavailable,
+            Self::Refused(_) | Self::Superseded | Self::Stopping => Kind::Unavailable,
         }
     }
 }

@@ -15,16 +15,16 @@ use futures::future::join_all;
 
 use super::{CompactError, Compactor};
 use crate::config::Limits;
-use crate::meta::{Command, Held, NotedTime, protocol};
+use crate::meta::{Command, LeaseGuard, RecordedTime, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
 use crate::store::layout;
 
 /// Timeout for requesting a tenant's retention from a peer.
-const ANSWER: Duration = Duration::from_secs(5);
+const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a retention mismatch may last before it is logged. Nodes reload their configuration one at a time.
-const RELOADED_WITHIN: Duration = Duration::from_secs(3600);
+const MISMATCH_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// The blocks whose newest sample is older than `before_ms`.
 pub fn expired(table: &TableSnapshot, before_ms: i64) -> Vec<Arc<Block>> {
@@ -44,24 +44,24 @@ impl Compactor {
         if !is_due(self.clock.now_ms()) && !self.config.has_retention() {
             return Ok(None);
         }
-        let now = self.bucket.agreed_ms(&*self.clock).await?;
+        let now = self.bucket.conservative_now_ms(&*self.clock).await?;
         if is_due(now) {
-            self.note_time(state.time, now).await;
+            self.record_time(state.time, now).await;
         }
-        Ok(self.views.current().time.filter(|time| time.is_settled(now)).map(|_| now))
+        Ok(self.views.current().time.filter(|time| time.is_trusted(now)).map(|_| now))
     }
 
-    async fn note_time(&self, before: Option<NotedTime>, now: i64) {
-        if let Err(e) = self.meta.propose(Command::NoteTime(now)).await {
+    async fn record_time(&self, before: Option<RecordedTime>, now: i64) {
+        if let Err(e) = self.meta.propose(Command::RecordTime(now)).await {
             return tracing::debug!(error = %e, "cannot record the time in meta");
         }
-        let jumped = |time: Option<NotedTime>| time.and_then(|time| time.jumped_ms);
+        let jumped = |time: Option<RecordedTime>| time.and_then(|time| time.jumped_ms);
         let time = self.views.current().time;
         if self.config.has_retention() && jumped(time) != jumped(before) {
             match before {
-                Some(NotedTime { last_ms, .. }) => {
-                    let what = "the clock has jumped: retention is paused for 24 hours, check the clock";
-                    tracing::warn!(from_ms = last_ms, to_ms = now, "{what}");
+                Some(RecordedTime { last_ms, .. }) => {
+                    let message = "the clock has jumped: retention is paused for 24 hours, check the clock";
+                    tracing::warn!(from_ms = last_ms, to_ms = now, "{message}");
                 }
                 None => tracing::warn!(now_ms = now, "retention starts in 24 hours: check the clock before then"),
             }
@@ -69,53 +69,58 @@ impl Compactor {
     }
 
     /// The oldest timestamp that a tenant retains at `now`. `None` means that all samples are kept.
-    pub(super) fn kept_from(&self, tenant: &TenantId, now: Option<i64>) -> Option<i64> {
+    pub(super) fn retention_cutoff(&self, tenant: &TenantId, now: Option<i64>) -> Option<i64> {
         Some(now?.saturating_sub(self.config.limits_of(tenant).retention_ms()?))
     }
 
     /// Whether a tenant has expired blocks.
-    pub(super) async fn has_expired(&self, tenant: &TenantId, now: Option<i64>) -> Result<bool, CompactError> {
-        let Some(kept_from) = self.kept_from(tenant, now) else { return Ok(false) };
-        Ok(self.table(tenant).await?.is_some_and(|(table, _)| !expired(&table, kept_from).is_empty()))
+    pub(super) async fn has_expired_blocks(&self, tenant: &TenantId, now: Option<i64>) -> Result<bool, CompactError> {
+        let Some(retention_cutoff) = self.retention_cutoff(tenant, now) else { return Ok(false) };
+        Ok(self.table(tenant).await?.is_some_and(|(table, _)| !expired(&table, retention_cutoff).is_empty()))
     }
 
     /// Removes expired blocks from a tenant's table, under its lease. Returns the number removed.
-    pub(super) async fn expire(&self, tenant: &TenantId, now: Option<i64>, lease: &Held) -> Result<u64, CompactError> {
-        let Some(kept_from) = self.kept_from(tenant, now) else { return Ok(0) };
+    pub(super) async fn expire(
+        &self,
+        tenant: &TenantId,
+        now: Option<i64>,
+        lease: &LeaseGuard,
+    ) -> Result<u64, CompactError> {
+        let Some(retention_cutoff) = self.retention_cutoff(tenant, now) else { return Ok(0) };
         self.meta.barrier().await?;
         let Some((table, sequence)) = self.table(tenant).await? else { return Ok(0) };
-        let blocks = expired(&table, kept_from);
-        if blocks.is_empty() || !self.is_agreed(tenant).await {
+        let blocks = expired(&table, retention_cutoff);
+        if blocks.is_empty() || !self.peers_agree_on_retention(tenant).await {
             return Ok(0);
         }
-        if !lease.is_mine() {
-            return Err(CompactError::Overtaken);
+        if !lease.is_valid() {
+            return Err(CompactError::Superseded);
         }
-        let (app, removes) = (layout::compaction_of(tenant), super::compactor::removes(&table, &blocks, true));
+        let (app, removes) = (layout::compaction_app_id(tenant), super::compactor::removes(&table, &blocks, true));
         self.commit(tenant, app, sequence, self.clock.now_ms(), &[], &removes).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);
-        tracing::info!(%tenant, blocks = blocks.len(), bytes, before_ms = kept_from, "removed expired blocks");
+        tracing::info!(%tenant, blocks = blocks.len(), bytes, before_ms = retention_cutoff, "removed expired blocks");
         Ok(blocks.len() as u64)
     }
 
     /// Whether all reachable nodes have the same retention for a tenant as this node.
-    async fn is_agreed(&self, tenant: &TenantId) -> bool {
+    async fn peers_agree_on_retention(&self, tenant: &TenantId) -> bool {
         let mine = self.config.limits_of(tenant).retention_ms();
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
-        let asked = others.into_iter().map(|node| async move {
-            let said = self.meta.peers.retention_of(node, tenant, ANSWER).await;
+        let requests = others.into_iter().map(|node| async move {
+            let retention = self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await;
             // Ignore unreachable nodes, which do not remove blocks either.
-            said.ok().filter(|said| *said != mine).map(|said| (node, said))
+            retention.ok().filter(|retention| *retention != mine).map(|retention| (node, retention))
         });
-        let other = join_all(asked).await.into_iter().flatten().next();
-        let (now, mut disputes) = (self.clock.monotonic(), self.disputes.lock());
+        let other = join_all(requests).await.into_iter().flatten().next();
+        let (now, mut mismatches) = (self.clock.monotonic(), self.retention_mismatches.lock());
         let Some((node, theirs)) = other else {
-            disputes.remove(tenant);
+            mismatches.remove(tenant);
             return true;
         };
-        let since = disputes.entry(tenant.clone()).or_insert(now);
-        if now.saturating_sub(*since) >= RELOADED_WITHIN {
+        let since = mismatches.entry(tenant.clone()).or_insert(now);
+        if now.saturating_sub(*since) >= MISMATCH_GRACE_PERIOD {
             *since = now;
             let (mine, theirs) = (Limits::shown_retention(mine), Limits::shown_retention(theirs));
             let hint = "the tenant's blocks do not expire: set the same limits.retention on all nodes and reload them";

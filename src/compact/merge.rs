@@ -15,10 +15,10 @@ use crate::block::{BlockReader, PackedSeries, order};
 use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, Matcher, ResetHint, TimeRange};
 
 /// The number of series fetched from a block at a time: one row group.
-const SERIES_AT_ONCE: usize = 4096;
+const SERIES_BATCH_SIZE: usize = 4096;
 
 /// A block to be merged.
-pub struct Input {
+pub struct MergeInput {
     /// Identifies the block in errors.
     pub name: BlockName,
     /// Epoch and sequence number of the block's commit. The lowest rank wins for duplicate timestamps.
@@ -28,7 +28,7 @@ pub struct Input {
 
 /// One series, merged from all inputs.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Merged {
+pub struct MergedSeries {
     pub labels: Labels,
     /// Hash of tenant and labels.
     pub hash: u64,
@@ -38,63 +38,63 @@ pub struct Merged {
 }
 
 /// A k-way merge over the series of several blocks.
-pub struct Merge {
-    inputs: Vec<Source>,
+pub struct SeriesMerger {
+    inputs: Vec<InputCursor>,
     /// The next series of each input that has one.
-    next: BinaryHeap<Reverse<Next>>,
+    next: BinaryHeap<Reverse<HeapEntry>>,
 }
 
-struct Source {
-    input: Input,
+struct InputCursor {
+    input: MergeInput,
     ready: std::vec::IntoIter<PackedSeries>,
     /// Index of the first series not yet fetched.
-    at: usize,
+    next_row: usize,
     exemplars: HashMap<Labels, Vec<Exemplar>>,
 }
 
-struct Next {
+struct HeapEntry {
     series: PackedSeries,
     input: usize,
 }
 
-impl Merge {
-    pub async fn new(inputs: Vec<Input>) -> Result<Self, CompactError> {
+impl SeriesMerger {
+    pub async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
         let mut merge = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
         for (i, input) in inputs.into_iter().enumerate() {
             let exemplars = input.reader.exemplars(&[] as &[Matcher], TimeRange::all()).await;
-            let exemplars = exemplars.map_err(|e| input.broken(e))?.into_iter().collect();
-            merge.inputs.push(Source { input, ready: Vec::new().into_iter(), at: 0, exemplars });
+            let exemplars = exemplars.map_err(|e| input.block_error(e))?.into_iter().collect();
+            merge.inputs.push(InputCursor { input, ready: Vec::new().into_iter(), next_row: 0, exemplars });
             merge.advance(i).await?;
         }
         Ok(merge)
     }
 
     /// The next series that has samples.
-    pub async fn next(&mut self) -> Result<Option<Merged>, CompactError> {
+    pub async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
         while let Some(Reverse(first)) = self.next.pop() {
             let (labels, hash) = (first.series.labels.clone(), first.series.hash);
-            let mut found = vec![first];
+            let mut entries = vec![first];
             while let Some(Reverse(next)) = self.next.peek()
                 && next.series.labels == labels
             {
-                found.extend(self.next.pop().map(|Reverse(next)| next));
+                entries.extend(self.next.pop().map(|Reverse(next)| next));
             }
-            let (mut pieces, mut exemplars) = (Vec::with_capacity(found.len()), Vec::new());
-            for Next { series, input } in found {
+            let (mut parts, mut exemplars) = (Vec::with_capacity(entries.len()), Vec::new());
+            for HeapEntry { series, input } in entries {
                 let source = &mut self.inputs[input];
                 exemplars.extend(source.exemplars.remove(&labels).unwrap_or_default());
-                let samples = series.samples().map_err(|e| source.input.broken(e))?;
+                let samples = series.samples().map_err(|e| source.input.block_error(e))?;
                 if !samples.is_empty() {
-                    pieces.push((source.input.rank, samples));
+                    parts.push((source.input.rank, samples));
                 }
                 self.advance(input).await?;
             }
-            if pieces.is_empty() {
+            if parts.is_empty() {
                 continue;
             }
             exemplars.sort_by_key(|e| e.t);
             exemplars.dedup();
-            return Ok(Some(Merged { labels, hash, samples: together(pieces), exemplars }));
+            return Ok(Some(MergedSeries { labels, hash, samples: merge_samples(parts), exemplars }));
         }
         Ok(None)
     }
@@ -102,48 +102,48 @@ impl Merge {
     /// Pushes the next series of an input onto the heap, fetching a batch if necessary.
     async fn advance(&mut self, input: usize) -> Result<(), CompactError> {
         let source = &mut self.inputs[input];
-        let all = source.input.reader.series_count();
-        while source.ready.as_slice().is_empty() && source.at < all {
-            let end = all.min(source.at + SERIES_AT_ONCE);
-            let rows: Vec<u32> = (source.at as u32..end as u32).collect();
+        let series_count = source.input.reader.series_count();
+        while source.ready.as_slice().is_empty() && source.next_row < series_count {
+            let end = series_count.min(source.next_row + SERIES_BATCH_SIZE);
+            let rows: Vec<u32> = (source.next_row as u32..end as u32).collect();
             let packed = source.input.reader.pack_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
-            source.ready = packed.map_err(|e| source.input.broken(e))?.into_iter();
-            source.at = end;
+            source.ready = packed.map_err(|e| source.input.block_error(e))?.into_iter();
+            source.next_row = end;
         }
         if let Some(series) = source.ready.next() {
-            self.next.push(Reverse(Next { series, input }));
+            self.next.push(Reverse(HeapEntry { series, input }));
         }
         Ok(())
     }
 }
 
-impl Input {
-    fn broken(&self, source: crate::block::Error) -> CompactError {
+impl MergeInput {
+    fn block_error(&self, source: crate::block::Error) -> CompactError {
         CompactError::Block { block: self.name.clone(), source }
     }
 }
 
 /// Merges the samples of one series from several blocks, each given with its rank.
-pub(super) fn together(mut pieces: Vec<((u64, u64), Columns)>) -> Columns {
+pub(super) fn merge_samples(mut parts: Vec<((u64, u64), Columns)>) -> Columns {
     let bounds = |c: &Columns| (c.timestamps.first().copied(), c.timestamps.last().copied());
-    pieces.sort_by_key(|(rank, c)| (bounds(c).0, *rank));
-    if pieces.is_sorted_by(|a, b| bounds(&a.1).1 < bounds(&b.1).0) {
-        let mut all = pieces.into_iter().map(|(_, c)| c);
+    parts.sort_by_key(|(rank, c)| (bounds(c).0, *rank));
+    if parts.is_sorted_by(|a, b| bounds(&a.1).1 < bounds(&b.1).0) {
+        let mut all = parts.into_iter().map(|(_, c)| c);
         let mut out = all.next().unwrap_or_default();
-        for piece in all {
-            out.append(&piece);
+        for part in all {
+            out.append(&part);
         }
         return out;
     }
     let mut order: Vec<(i64, (u64, u64), usize, usize)> = Vec::new();
-    for (p, (rank, columns)) in pieces.iter().enumerate() {
+    for (p, (rank, columns)) in parts.iter().enumerate() {
         order.extend(columns.timestamps.iter().enumerate().map(|(i, t)| (*t, *rank, p, i)));
     }
     order.sort_unstable();
     order.dedup_by_key(|(t, ..)| *t);
     let (mut out, mut last) = (Columns::default(), None);
     for (_, _, p, i) in order {
-        push(&mut out, &pieces[p].1, i, last == Some((p, i.wrapping_sub(1))));
+        push(&mut out, &parts[p].1, i, last == Some((p, i.wrapping_sub(1))));
         last = Some((p, i));
     }
     out
@@ -151,11 +151,11 @@ pub(super) fn together(mut pieces: Vec<((u64, u64), Columns)>) -> Columns {
 
 /// Appends sample `i` of `part`. `follows` is true if the sample has the same predecessor in `out` as in `part`;
 /// otherwise a `NotReset` hint becomes `Unknown`.
-fn push(out: &mut Columns, piece: &Columns, i: usize, follows: bool) {
-    let t = piece.timestamps[i];
-    match piece.histograms.binary_search_by_key(&(i as u32), |(at, _)| *at) {
+fn push(out: &mut Columns, part: &Columns, i: usize, follows: bool) {
+    let t = part.timestamps[i];
+    match part.histograms.binary_search_by_key(&(i as u32), |(at, _)| *at) {
         Ok(at) => {
-            let h = &piece.histograms[at].1;
+            let h = &part.histograms[at].1;
             if !follows && h.reset_hint == ResetHint::NotReset {
                 let unknown = Histogram { reset_hint: ResetHint::Unknown, ..(**h).clone() };
                 out.push_histogram(t, unknown.into());
@@ -163,27 +163,27 @@ fn push(out: &mut Columns, piece: &Columns, i: usize, follows: bool) {
                 out.push_histogram(t, h.clone());
             }
         }
-        Err(_) => out.push_float(t, piece.values[i]),
+        Err(_) => out.push_float(t, part.values[i]),
     }
-    out.set_last_start(piece.start(i));
+    out.set_last_start(part.start(i));
 }
 
-impl Ord for Next {
+impl Ord for HeapEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         order::compare(&self.series.labels, &other.series.labels).then(self.input.cmp(&other.input))
     }
 }
 
-impl PartialOrd for Next {
+impl PartialOrd for HeapEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Next {
+impl PartialEq for HeapEntry {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Next {}
+impl Eq for HeapEntry {}

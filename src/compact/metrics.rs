@@ -59,12 +59,19 @@ impl Metrics {
     }
 
     /// Records a committed compaction.
-    pub(super) fn compacted(&self, blocks: usize, samples: u64, bytes_in: u64, bytes_out: u64, took: Duration) {
+    pub(super) fn record_compaction(
+        &self,
+        blocks: usize,
+        samples: u64,
+        bytes_in: u64,
+        bytes_out: u64,
+        elapsed: Duration,
+    ) {
         self.compactions.inc();
         self.blocks.inc_by(blocks as u64);
         self.samples.inc_by(samples);
         self.bytes_in.inc_by(bytes_in);
         self.bytes_out.inc_by(bytes_out);
-        self.seconds.observe(took.as_secs_f64());
+        self.seconds.observe(elapsed.as_secs_f64());
     }
 }

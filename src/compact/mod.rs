@@ -26,6 +26,6 @@ pub mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use compactor::{CompactOptions, Compacted, Compactor};
+pub use compactor::{CompactOptions, CompactionSummary, Compactor};
 pub use error::CompactError;
 pub use metrics::Metrics;

@@ -31,11 +31,11 @@ pub const DAY_MS: i64 = 86_400_000;
 pub const RAW: &str = "raw";
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
-pub const THIRD_MS: i64 = DAY_MS / 3;
+pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 
 /// Period lengths, each a multiple of the previous one. Longer blocks reduce the per-block cost of long queries. The
 /// first length is only for tables whose retention is too short for the others.
-const LENGTHS_MS: [i64; 5] = [WINDOW_MS, THIRD_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
+const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
 
 /// The sample count at which an output block is cut: about 200 MB.
 pub const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
@@ -54,25 +54,25 @@ const MAX_LONG_BYTES: u64 = 512 << 20;
 const MAX_INPUTS: usize = 256;
 
 /// A period longer than a day is rewritten once 1/16 of its samples are outside its largest block.
-const NEW_PART: u64 = 16;
+const MIN_NEW_SAMPLES_DIVISOR: u64 = 16;
 
 /// The cut-off times that decide whether a period may be compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ripe {
+pub struct Eligibility {
     /// Periods that end after this time are skipped.
     pub ended_by_ms: i64,
     /// Periods with a block ingested after this time are skipped, because more blocks may follow.
     pub quiet_since_ms: i64,
 }
 
-impl Ripe {
+impl Eligibility {
     /// Makes every period eligible.
     pub const ALWAYS: Self = Self { ended_by_ms: i64::MAX, quiet_since_ms: i64::MAX };
 }
 
 /// Blocks of one period to merge into one block, or into several if they are large.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Job {
+pub struct CompactionJob {
     /// Start of the period, in milliseconds.
     pub start: i64,
     /// Length of the period, in milliseconds.
@@ -82,53 +82,66 @@ pub struct Job {
 }
 
 /// Plans the jobs of a table, oldest first, for periods of up to `longest_ms`. Blocks in `except` are skipped.
-pub fn jobs(table: &TableSnapshot, ripe: Ripe, except: &BTreeSet<BlockName>, longest_ms: i64) -> Vec<Job> {
+pub fn jobs(
+    table: &TableSnapshot,
+    eligibility: Eligibility,
+    except: &BTreeSet<BlockName>,
+    longest_ms: i64,
+) -> Vec<CompactionJob> {
     let blocks: Vec<_> =
         table.blocks().iter().filter(|b| b.resolution == RAW && !except.contains(&b.name)).cloned().collect();
-    let days = if DAY_MS <= longest_ms { of_length(table, &blocks, DAY_MS, ripe) } else { Vec::new() };
+    let days = if DAY_MS <= longest_ms { jobs_of_length(table, &blocks, DAY_MS, eligibility) } else { Vec::new() };
     let covered: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
-    let shortest = if THIRD_MS <= longest_ms { THIRD_MS } else { WINDOW_MS };
-    let parts = of_length(table, &blocks, shortest, ripe).into_iter();
-    let mut jobs: Vec<Job> = parts.filter(|job| !covered.contains(&floor(job.start, DAY_MS))).chain(days).collect();
+    let shortest = if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS };
+    let parts = jobs_of_length(table, &blocks, shortest, eligibility).into_iter();
+    let mut jobs: Vec<CompactionJob> =
+        parts.filter(|job| !covered.contains(&floor(job.start, DAY_MS))).chain(days).collect();
     // A long period waits until its shorter periods are compacted, which keeps the number of inputs small.
-    for length in LENGTHS_MS.into_iter().filter(|length| *length > DAY_MS && *length <= longest_ms) {
+    for length in PERIOD_LENGTHS_MS.into_iter().filter(|length| *length > DAY_MS && *length <= longest_ms) {
         let busy: BTreeSet<i64> = jobs.iter().map(|job| floor(job.start, length)).collect();
-        jobs.extend(of_length(table, &blocks, length, ripe).into_iter().filter(|job| !busy.contains(&job.start)));
+        jobs.extend(
+            jobs_of_length(table, &blocks, length, eligibility).into_iter().filter(|job| !busy.contains(&job.start)),
+        );
     }
     jobs.sort_by_key(|job| job.start);
     jobs
 }
 
 /// Returns a job for each eligible period of `length` that has blocks to merge.
-fn of_length(table: &TableSnapshot, blocks: &[Arc<Block>], length: i64, ripe: Ripe) -> Vec<Job> {
+fn jobs_of_length(
+    table: &TableSnapshot,
+    blocks: &[Arc<Block>],
+    length: i64,
+    eligibility: Eligibility,
+) -> Vec<CompactionJob> {
     let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
     for block in blocks.iter().filter(|block| period_of(block) <= length) {
         periods.entry(floor(block.tags.window_start, length)).or_default().push(Arc::clone(block));
     }
-    let is_ripe = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
+    let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
         // A recent compaction does not indicate that more data will arrive.
-        let sent = || blocks.iter().filter(|block| is_sent(block));
-        let written = sent().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
-        start.saturating_add(length) <= ripe.ended_by_ms
+        let ingested = || blocks.iter().filter(|block| is_ingested(block));
+        let written = ingested().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
+        start.saturating_add(length) <= eligibility.ended_by_ms
             // Some senders are always days late, so their periods never stop receiving blocks.
-            && (written <= ripe.quiet_since_ms || sent().count() >= MAX_INPUTS)
-            && !is_done(blocks)
-            && (length <= DAY_MS || is_worth_it(blocks))
+            && (written <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)
+            && !is_fully_compacted(blocks)
+            && (length <= DAY_MS || is_worth_merging(blocks))
     };
     let job = |(start, mut blocks): (i64, Vec<Arc<Block>>)| {
-        let flushes = blocks.iter().filter(|block| is_sent(block)).count();
+        let flushes = blocks.iter().filter(|block| is_ingested(block)).count();
         if blocks.len() > MAX_INPUTS && flushes > 1 {
-            blocks.retain(is_sent);
+            blocks.retain(is_ingested);
             blocks.sort_by_key(|block| rank(block));
             blocks.truncate(MAX_INPUTS);
         }
-        Job { start, length, blocks }
+        CompactionJob { start, length, blocks }
     };
-    periods.into_iter().filter(is_ripe).map(job).collect()
+    periods.into_iter().filter(is_eligible).map(job).collect()
 }
 
 /// Whether a block was written by a shard's flush or as history, rather than by a compaction.
-fn is_sent(block: &Arc<Block>) -> bool {
+fn is_ingested(block: &Arc<Block>) -> bool {
     block.tags.epoch.is_some()
 }
 
@@ -141,22 +154,22 @@ pub fn rank(block: &Block) -> (u64, u64) {
 fn period_of(block: &Block) -> i64 {
     let BlockTags { window_start, range, .. } = &block.tags;
     let holds = |length: &i64| range.end < floor(*window_start, *length).saturating_add(*length);
-    LENGTHS_MS.into_iter().find(holds).unwrap_or(LENGTHS_MS[LENGTHS_MS.len() - 1])
+    PERIOD_LENGTHS_MS.into_iter().find(holds).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])
 }
 
 /// Whether merging would gain nothing: there is only one block, or all blocks come from the same compaction.
-fn is_done(blocks: &[Arc<Block>]) -> bool {
-    let compaction = |block: &Arc<Block>| (!is_sent(block)).then_some(block.tags.sequence);
+fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
+    let compaction = |block: &Arc<Block>| (!is_ingested(block)).then_some(block.tags.sequence);
     blocks.len() < 2
         || (compaction(&blocks[0]).is_some() && blocks.iter().all(|b| compaction(b) == compaction(&blocks[0])))
 }
 
 /// Whether the blocks fit into one, and the largest does not already hold nearly all samples.
-fn is_worth_it(blocks: &[Arc<Block>]) -> bool {
+fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
     let sizes = || blocks.iter().map(|b| b.tags.samples);
-    let (all, largest) = (sizes().sum::<u64>(), sizes().max().unwrap_or(0));
+    let (total, largest) = (sizes().sum::<u64>(), sizes().max().unwrap_or(0));
     let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
-    all <= MAX_LONG_SAMPLES && bytes <= MAX_LONG_BYTES && all - largest >= all / NEW_PART
+    total <= MAX_LONG_SAMPLES && bytes <= MAX_LONG_BYTES && total - largest >= total / MIN_NEW_SAMPLES_DIVISOR
 }
 
 fn floor(t: i64, length: i64) -> i64 {

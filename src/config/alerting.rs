@@ -113,26 +113,26 @@ impl Default for DnsConfig {
 impl Alerting {
     /// The strings in which environment variables are expanded. Relabelling is excluded, because it uses the same
     /// syntax for capture groups.
-    pub(super) fn texts_mut(&mut self) -> Vec<&mut String> {
+    pub(super) fn expandable_strings_mut(&mut self) -> Vec<&mut String> {
         let mut texts = Vec::new();
-        for one in &mut self.alertmanagers {
-            texts.extend([&mut one.scheme, &mut one.path_prefix]);
-            for listed in &mut one.static_configs {
+        for config in &mut self.alertmanagers {
+            texts.extend([&mut config.scheme, &mut config.path_prefix]);
+            for listed in &mut config.static_configs {
                 texts.extend(listed.targets.iter_mut().chain(listed.labels.values_mut()));
             }
-            texts.extend(one.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
-            texts.extend(one.basic_auth.iter_mut().flat_map(|basic| [&mut basic.username, &mut basic.password.0]));
-            texts.extend(one.authorization.iter_mut().flat_map(|auth| [&mut auth.kind, &mut auth.credentials.0]));
+            texts.extend(config.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
+            texts.extend(config.basic_auth.iter_mut().flat_map(|basic| [&mut basic.username, &mut basic.password.0]));
+            texts.extend(config.authorization.iter_mut().flat_map(|auth| [&mut auth.kind, &mut auth.credentials.0]));
         }
         texts
     }
 
     /// All file paths in the Alertmanager settings.
     pub fn files_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.alertmanagers.iter_mut().flat_map(|one| {
-            let TlsConfig { ca_file, cert_file, key_file, .. } = &mut one.tls_config;
-            let password = one.basic_auth.as_mut().and_then(|basic| basic.password_file.as_mut());
-            let credentials = one.authorization.as_mut().and_then(|auth| auth.credentials_file.as_mut());
+        self.alertmanagers.iter_mut().flat_map(|config| {
+            let TlsConfig { ca_file, cert_file, key_file, .. } = &mut config.tls_config;
+            let password = config.basic_auth.as_mut().and_then(|basic| basic.password_file.as_mut());
+            let credentials = config.authorization.as_mut().and_then(|auth| auth.credentials_file.as_mut());
             [ca_file.as_mut(), cert_file.as_mut(), key_file.as_mut(), password, credentials].into_iter().flatten()
         })
     }
@@ -253,15 +253,15 @@ pub enum RelabelAction {
 
 impl Alerting {
     /// Returns the first validation error, if any.
-    pub fn problem(&self) -> Option<String> {
-        let own = self.alert_relabel_configs.iter().find_map(Relabel::problem);
-        own.map(|what| format!("alert_relabel_configs: {what}"))
-            .or_else(|| self.alertmanagers.iter().find_map(Alertmanagers::problem))
+    pub fn validation_error(&self) -> Option<String> {
+        let own = self.alert_relabel_configs.iter().find_map(Relabel::validation_error);
+        own.map(|reason| format!("alert_relabel_configs: {reason}"))
+            .or_else(|| self.alertmanagers.iter().find_map(Alertmanagers::validation_error))
     }
 }
 
 impl Alertmanagers {
-    fn problem(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         if !["http", "https"].contains(&self.scheme.as_str()) {
             return Some(format!("scheme: expected http or https, got {:?}", self.scheme));
         }
@@ -272,7 +272,7 @@ impl Alertmanagers {
             return Some("at most one of basic_auth and authorization may be set".into());
         }
         let is_address = |target: &&String| !target.contains('/') && !target.is_empty();
-        if let Some(target) = self.static_configs.iter().flat_map(|one| &one.targets).find(|t| !is_address(t)) {
+        if let Some(target) = self.static_configs.iter().flat_map(|config| &config.targets).find(|t| !is_address(t)) {
             return Some(format!("static_configs: {target:?} is not a valid host:port"));
         }
         for dns in &self.dns_sd_configs {
@@ -281,12 +281,12 @@ impl Alertmanagers {
                 return Some(format!("dns_sd_configs of {names}: a port is required, only SRV records have one"));
             }
         }
-        self.relabel_configs.iter().chain(&self.alert_relabel_configs).find_map(Relabel::problem)
+        self.relabel_configs.iter().chain(&self.alert_relabel_configs).find_map(Relabel::validation_error)
     }
 }
 
 impl Relabel {
-    fn problem(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         let sets = matches!(
             self.action,
             RelabelAction::Replace

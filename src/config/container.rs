@@ -8,17 +8,17 @@
 use std::path::Path;
 
 use super::value::Value;
-use super::{ByteSize, Loaded};
+use super::{ByteSize, LoadedConfig};
 
 /// Percentage of the limit available to all memory settings. The rest is for threads, connections and the allocator.
 const SHARE_PERCENT: u64 = 70;
 
-impl Loaded {
+impl LoadedConfig {
     /// Scales defaults down if together they exceed the available memory. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
         // A total must not drop below the explicit setting that it caps.
-        let one_query = if self.places.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
+        let one_query = if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (all_queries, bodies) =
             (ByteSize::mib(32).max(one_query), ByteSize::mib(32).max(config.write.max_body_bytes));
         let settings: [(&str, &mut ByteSize, ByteSize); 6] = [
@@ -30,17 +30,17 @@ impl Loaded {
             ("write.max_inflight_bytes", &mut config.write.max_inflight_bytes, bodies),
         ];
         // The per-query limit is already part of `query.max_total_bytes`.
-        let together = |name: &str| name != "query.max_bytes";
-        let all: u64 = settings.iter().filter(|(name, ..)| together(name)).map(|(_, size, _)| size.0).sum();
-        let most = memory_bytes / 100 * SHARE_PERCENT;
-        if all <= most {
+        let counts_towards_total = |name: &str| name != "query.max_bytes";
+        let all: u64 = settings.iter().filter(|(name, ..)| counts_towards_total(name)).map(|(_, size, _)| size.0).sum();
+        let budget = memory_bytes / 100 * SHARE_PERCENT;
+        if all <= budget {
             return Vec::new();
         }
         let mut changed = Vec::new();
-        for (name, size, least) in settings.into_iter().filter(|(name, ..)| !self.places.contains_key(*name)) {
-            let part = (u128::from(size.0) * u128::from(most) / u128::from(all.max(1))) as u64;
+        for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
+            let part = (u128::from(size.0) * u128::from(budget) / u128::from(all.max(1))) as u64;
             // Whole MiB are easier to read.
-            let fitting = ByteSize((part >> 20 << 20).max(least.0));
+            let fitting = ByteSize((part >> 20 << 20).max(min.0));
             if fitting < *size {
                 *size = fitting;
                 changed.push((name, size.show()));
@@ -81,11 +81,11 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn defaults_are_shares_of_the_limit_and_what_was_set_stays() {
-        let mut loaded = Loaded::default();
+    fn defaults_scale_with_the_limit_and_explicit_settings_do_not() {
+        let mut loaded = LoadedConfig::default();
         assert!(loaded.fit_into(64 << 30).is_empty());
         assert_eq!(loaded.config, Config::default());
-        loaded.places.insert("store.cache_memory_bytes".to_owned(), "flag".to_owned());
+        loaded.origins.insert("store.cache_memory_bytes".to_owned(), "flag".to_owned());
         let changed = loaded.fit_into(1 << 30);
         assert_eq!(changed.len(), 5, "{changed:?}");
         let Config { head, query, store, write, .. } = &loaded.config;
@@ -93,18 +93,18 @@ mod tests {
         assert!(head.max_memory_bytes < ByteSize::mib(350) && head.max_memory_bytes > ByteSize::mib(250), "{head:?}");
         assert!(query.max_bytes <= query.max_total_bytes && write.max_body_bytes <= write.max_inflight_bytes);
         for mib in [1, 64, 200, 512, 4096] {
-            let mut small = Loaded::default();
+            let mut small = LoadedConfig::default();
             small.fit_into(mib << 20);
             small.config.validate().unwrap();
         }
     }
 
     #[test]
-    fn bounds_stay_above_what_was_set() {
-        let mut loaded = Loaded::default();
+    fn totals_stay_above_explicit_settings() {
+        let mut loaded = LoadedConfig::default();
         (loaded.config.query.max_bytes, loaded.config.write.max_body_bytes) = (ByteSize::mib(900), ByteSize::mib(200));
         loaded
-            .places
+            .origins
             .extend(["query.max_bytes", "write.max_body_bytes"].map(|key| (key.to_owned(), "flag".to_owned())));
         assert!(!loaded.fit_into(1 << 30).is_empty());
         loaded.config.validate().unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_of_the_groups_above_counts() {
+    fn the_lowest_ancestor_cgroup_limit_applies() {
         let dir = tempfile::tempdir().unwrap();
         let write = |file: &str, text: &str| {
             let path = dir.path().join(file);

@@ -74,9 +74,9 @@ pub fn markdown() -> String {
         }
         let default =
             Some(setting.value.show()).filter(|d| !d.is_empty()).map_or("–".to_owned(), |d| format!("`{d}`"));
-        let bound = setting.bound.map_or(String::new(), |(least, most)| match most == u64::MAX.to_string() {
-            true => format!("`{least}` –"),
-            false => format!("`{least}` – `{most}`"),
+        let bound = setting.bound.map_or(String::new(), |(min, max)| match max == u64::MAX.to_string() {
+            true => format!("`{min}` –"),
+            false => format!("`{min}` – `{max}`"),
         });
         let (key, kind) = (&setting.key, setting.value.kind());
         let _ = writeln!(page, "| `{key}` | {kind} | {default} | {bound} | {} |", one_line(setting.doc));

@@ -9,7 +9,7 @@
 pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Looks up a variable in the process environment.
-pub fn of_process(name: &str) -> Option<String> {
+pub fn process_variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
@@ -49,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_are_put_in_where_a_name_stands() {
+    fn only_valid_variable_names_are_expanded() {
         let variables = |name: &str| (name == "A_1").then(|| "x: ${A_1}#".to_owned());
-        for (text, wanted) in [
+        for (text, expected) in [
             ("-${A_1}-${A_1}", "-x: ${A_1}#-x: ${A_1}#"),
             ("$${A_1} $$${A_1}", "${A_1} $${A_1}"),
             ("${1} ${} ${A_1 $A_1 $$ a$$b ${A-1}", "${1} ${} ${A_1 $A_1 $$ a$$b ${A-1}"),
         ] {
-            assert_eq!(expand(text, &variables).as_deref(), Ok(wanted));
+            assert_eq!(expand(text, &variables).as_deref(), Ok(expected));
         }
         assert_eq!(expand("${B}", &variables).unwrap_err(), "environment variable B is not set");
     }

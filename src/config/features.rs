@@ -4,7 +4,7 @@
 //!
 //! *Not here:* what the features do (`promql`).
 
-use super::value::{NEXT_TEXT, Value};
+use super::value::{LIST_SEPARATOR, Value};
 
 /// An optional PromQL feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +57,7 @@ impl Features {
 impl Value for Features {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let mut features = Self::default();
-        for name in text.split([',', NEXT_TEXT]).map(str::trim).filter(|name| !name.is_empty()) {
+        for name in text.split([',', LIST_SEPARATOR]).map(str::trim).filter(|name| !name.is_empty()) {
             let known = FEATURES.iter().find(|(_, n)| *n == name);
             features = features.with(known.ok_or_else(|| unknown(name))?.0);
         }
@@ -76,8 +76,8 @@ impl Value for Features {
 }
 
 fn unknown(name: &str) -> String {
-    let near = |known: &str| strsim::normalized_damerau_levenshtein(name, known);
-    let best = FEATURES.iter().map(|(_, known)| (near(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
+    let similarity = |known: &str| strsim::normalized_damerau_levenshtein(name, known);
+    let best = FEATURES.iter().map(|(_, known)| (similarity(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {
         Some((score, known)) if score >= 0.55 => format!("unknown feature {name:?}, did you mean {known:?}?"),
         _ => format!("unknown feature {name:?}, expected one of {}", FEATURES.map(|(_, known)| known).join(", ")),
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_feature_is_read_by_its_name_and_written_so_again() {
+    fn feature_names_round_trip() {
         for (feature, name) in FEATURES {
             let mut features = Features::default();
             features.set(name).unwrap();

@@ -18,28 +18,28 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
-use super::{Config, Error, Limits, Loaded, LogLevel, values_of};
+use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
 use crate::model::TenantId;
 
 /// Loads the configuration in the same way as at startup.
-pub type Source = Box<dyn Fn() -> Result<Loaded, Error> + Send + Sync>;
+pub type ConfigLoader = Box<dyn Fn() -> Result<LoadedConfig, Error> + Send + Sync>;
 
 /// Applies a new log level.
 pub type SetLogLevel = Box<dyn Fn(&LogLevel) + Send + Sync>;
 
 /// A shared handle to the configuration. Dereferences to the startup configuration.
 #[derive(Clone)]
-pub struct LiveConfig(Arc<Inner>);
+pub struct LiveConfig(Arc<LiveConfigState>);
 
-struct Inner {
-    started: Config,
-    now: ArcSwap<InForce>,
-    source: Source,
+struct LiveConfigState {
+    startup: Config,
+    current: ArcSwap<EffectiveConfig>,
+    source: ConfigLoader,
     set_log_level: SetLogLevel,
 }
 
-struct InForce {
-    loaded: Loaded,
+struct EffectiveConfig {
+    loaded: LoadedConfig,
     limits: Arc<Limits>,
     overrides: BTreeMap<TenantId, Arc<Limits>>,
 }
@@ -47,43 +47,43 @@ struct InForce {
 /// A reloaded and validated configuration that has not been applied yet.
 pub struct Reload {
     live: LiveConfig,
-    loaded: Loaded,
+    loaded: LoadedConfig,
 }
 
 impl LiveConfig {
     /// Wraps the startup configuration.
-    pub fn new(loaded: Loaded, source: Source, set_log_level: SetLogLevel) -> Self {
-        let (started, now) = (loaded.config.clone(), ArcSwap::from_pointee(InForce::of(loaded)));
-        Self(Arc::new(Inner { started, now, source, set_log_level }))
+    pub fn new(loaded: LoadedConfig, source: ConfigLoader, set_log_level: SetLogLevel) -> Self {
+        let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
+        Self(Arc::new(LiveConfigState { startup, current, source, set_log_level }))
     }
 
     /// The limits of one tenant.
     pub fn limits_of(&self, tenant: &TenantId) -> Arc<Limits> {
-        let now = self.0.now.load();
-        Arc::clone(now.overrides.get(tenant).unwrap_or(&now.limits))
+        let current = self.0.current.load();
+        Arc::clone(current.overrides.get(tenant).unwrap_or(&current.limits))
     }
 
     /// Whether samples of any tenant expire.
     pub fn has_retention(&self) -> bool {
-        let now = self.0.now.load();
-        std::iter::once(&now.limits).chain(now.overrides.values()).any(|limits| limits.retention_ms().is_some())
+        let current = self.0.current.load();
+        std::iter::once(&current.limits).chain(current.overrides.values()).any(|limits| limits.retention_ms().is_some())
     }
 
     /// The duration above which a query is logged; zero disables the log.
     pub fn slow_log_threshold(&self) -> Duration {
-        self.0.now.load().loaded.config.query.slow_log_threshold
+        self.0.current.load().loaded.config.query.slow_log_threshold
     }
 
     /// Formats the effective settings as YAML, annotated with their origins.
     pub fn to_yaml(&self) -> String {
-        self.0.now.load().loaded.to_yaml()
+        self.0.current.load().loaded.to_yaml()
     }
 
     /// Like [`Self::to_yaml`], plus the tenant limits that differ from `limits`.
     pub fn to_yaml_with_overrides(&self) -> String {
-        let now = self.0.now.load();
-        let (mut yaml, default) = (now.loaded.to_yaml(), values_of(&mut (*now.limits).clone()));
-        for (at, (tenant, limits)) in now.overrides.iter().enumerate() {
+        let current = self.0.current.load();
+        let (mut yaml, default) = (current.loaded.to_yaml(), values_of(&mut (*current.limits).clone()));
+        for (at, (tenant, limits)) in current.overrides.iter().enumerate() {
             yaml.push_str(if at == 0 { "overrides:\n" } else { "" });
             yaml.push_str(&format!("  {tenant}:\n"));
             for (name, value) in
@@ -97,11 +97,11 @@ impl LiveConfig {
 
     /// Returns the effective settings by flag name.
     pub fn to_flags(&self) -> BTreeMap<String, String> {
-        self.0.now.load().loaded.config.to_flags()
+        self.0.current.load().loaded.config.to_flags()
     }
 
     /// Reads file, variables and flags again.
-    pub fn read_again(&self) -> Result<Reload, Error> {
+    pub fn prepare_reload(&self) -> Result<Reload, Error> {
         Ok(Reload { live: self.clone(), loaded: (self.0.source)()? })
     }
 }
@@ -110,22 +110,22 @@ impl Deref for LiveConfig {
     type Target = Config;
 
     fn deref(&self) -> &Config {
-        &self.0.started
+        &self.0.startup
     }
 }
 
-impl From<Loaded> for LiveConfig {
+impl From<LoadedConfig> for LiveConfig {
     /// A fixed configuration that reloads do not change.
-    fn from(loaded: Loaded) -> Self {
-        let again = loaded.clone();
-        Self::new(loaded, Box::new(move || Ok(again.clone())), Box::new(|_| {}))
+    fn from(loaded: LoadedConfig) -> Self {
+        let copy = loaded.clone();
+        Self::new(loaded, Box::new(move || Ok(copy.clone())), Box::new(|_| {}))
     }
 }
 
 impl From<Config> for LiveConfig {
     /// A fixed configuration that reloads do not change.
     fn from(config: Config) -> Self {
-        Loaded { config, ..Loaded::default() }.into()
+        LoadedConfig { config, ..LoadedConfig::default() }.into()
     }
 }
 
@@ -135,8 +135,8 @@ impl Default for LiveConfig {
     }
 }
 
-impl InForce {
-    fn of(loaded: Loaded) -> Self {
+impl EffectiveConfig {
+    fn of(loaded: LoadedConfig) -> Self {
         let Config { limits, overrides, .. } = &loaded.config;
         let overrides = overrides.iter().map(|(tenant, limits)| (tenant.clone(), Arc::new(limits.clone()))).collect();
         Self { limits: Arc::new(limits.clone()), overrides, loaded }
@@ -155,15 +155,16 @@ impl Reload {
         for warning in &loaded.warnings {
             tracing::warn!("configuration: {warning}");
         }
-        let before = inner.now.load_full();
+        let before = inner.current.load_full();
         let (old, new) = (&before.loaded.config, &loaded.config);
-        let mut kept = old.clone();
+        let mut effective = old.clone();
         // A reload changes these, and nothing else.
-        (kept.limits, kept.overrides) = (new.limits.clone(), new.overrides.clone());
-        kept.rule_files = new.rule_files.clone();
-        (kept.log.level, kept.query.slow_log_threshold) = (new.log.level.clone(), new.query.slow_log_threshold);
-        let (from, to, mut wanted) =
-            (values_of(&mut old.clone()), values_of(&mut kept.clone()), values_of(&mut new.clone()));
+        (effective.limits, effective.overrides) = (new.limits.clone(), new.overrides.clone());
+        effective.rule_files = new.rule_files.clone();
+        (effective.log.level, effective.query.slow_log_threshold) =
+            (new.log.level.clone(), new.query.slow_log_threshold);
+        let (from, to, mut pending) =
+            (values_of(&mut old.clone()), values_of(&mut effective.clone()), values_of(&mut new.clone()));
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
             tracing::info!(setting, from = from.get(setting), to, "a setting has changed");
         }
@@ -171,26 +172,26 @@ impl Reload {
         for tenant in tenants.into_iter().filter(|tenant| old.limits_of(tenant) != new.limits_of(tenant)) {
             tracing::info!(%tenant, "the limits of a tenant have changed");
         }
-        wanted.retain(|setting, value| to.get(setting) != Some(value));
-        let besides = [
+        pending.retain(|setting, value| to.get(setting) != Some(value));
+        let structured = [
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
         ];
-        let besides = besides.into_iter().filter(|(_, is_new)| *is_new).map(|(name, _)| name);
-        let waiting: Vec<&str> = wanted.keys().map(String::as_str).chain(besides).collect();
-        if !waiting.is_empty() {
-            let settings = waiting.join(", ");
+        let structured = structured.into_iter().filter(|(_, is_new)| *is_new).map(|(name, _)| name);
+        let needs_restart: Vec<&str> = pending.keys().map(String::as_str).chain(structured).collect();
+        if !needs_restart.is_empty() {
+            let settings = needs_restart.join(", ");
             tracing::warn!(settings, "these changed settings only take effect once this node is restarted");
         }
-        (inner.set_log_level)(&kept.log.level);
-        let mut places = loaded.places.clone();
-        for key in wanted.keys() {
-            match before.loaded.places.get(key) {
-                Some(place) => places.insert(key.clone(), place.clone()),
-                None => places.remove(key),
+        (inner.set_log_level)(&effective.log.level);
+        let mut origins = loaded.origins.clone();
+        for key in pending.keys() {
+            match before.loaded.origins.get(key) {
+                Some(origin) => origins.insert(key.clone(), origin.clone()),
+                None => origins.remove(key),
             };
         }
-        inner.now.store(Arc::new(InForce::of(Loaded { config: kept, places, ..loaded })));
+        inner.current.store(Arc::new(EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded })));
     }
 }
 
@@ -209,14 +210,14 @@ mod tests {
         next.overrides.insert(tenant.clone(), Limits { max_label_value_length: 99, ..Limits::default() });
         next.query.slow_log_threshold = Duration::from_secs(1);
         next.query.max_bytes = ByteSize::mib(1);
-        let (source, told) = (next.clone(), Arc::clone(&levels));
+        let (source, recorded) = (next.clone(), Arc::clone(&levels));
         let live = LiveConfig::new(
-            Loaded::default(),
-            Box::new(move || Ok(Loaded { config: source.clone(), ..Loaded::default() })),
-            Box::new(move |level| told.lock().unwrap().push(level.clone())),
+            LoadedConfig::default(),
+            Box::new(move || Ok(LoadedConfig { config: source.clone(), ..LoadedConfig::default() })),
+            Box::new(move |level| recorded.lock().unwrap().push(level.clone())),
         );
         let length = |tenant: &TenantId| live.limits_of(tenant).max_label_value_length;
-        let reload = live.read_again().unwrap();
+        let reload = live.prepare_reload().unwrap();
         assert_eq!(length(&tenant), 2048, "it is not applied yet");
         reload.apply();
         assert_eq!([length(&tenant), length(&TenantId::anonymous())], [99, 77]);

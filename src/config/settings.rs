@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::alerting::Alerting;
 use super::features::Features;
 use super::section::section;
-use super::value::{ByteSize, LogFormat, LogLevel, Roles, Texts};
+use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 use crate::model::TenantId;
 use crate::model::time::format_duration_ms;
 
@@ -76,7 +76,7 @@ section! {
         /// Rule files in Prometheus format, relative to the configuration file; names may contain `*` and `?`. They are
         /// loaded at startup, on SIGHUP and on `POST /-/reload`, and apply to the whole cluster until a node loads
         /// different ones, so give all nodes the same files.
-        rule_files: Texts = Texts::default();
+        rule_files: StringList = StringList::default();
         /// Tenant that the rules in `rule_files` read and write. Empty means `anonymous`.
         rule_files_tenant: String = String::new();
         /// Default evaluation interval of rule groups.

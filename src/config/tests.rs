@@ -12,7 +12,7 @@ fn read(text: &str) -> Result<(Config, Vec<String>), String> {
 #[test]
 fn defaults_are_inside_their_bounds() {
     let mut config = Config::default();
-    config.fill().unwrap();
+    config.fill_defaults().unwrap();
     config.validate().unwrap();
     assert!(config.bucket.starts_with("file:///") && config.bucket.ends_with("/data/bucket"), "{}", config.bucket);
     assert!(!config.node_name.is_empty());
@@ -33,7 +33,7 @@ fn reads_nested_keys_and_leaves_the_rest_at_their_defaults() {
 }
 
 #[test]
-fn lines_may_end_as_on_any_system() {
+fn all_line_endings_are_accepted() {
     for end in ["\n", "\r\n", "\r"] {
         let text = ["# where it stands", "zone: b", "log:", "  level: warn", ""].join(end);
         let config = read(&text).unwrap().0;
@@ -90,7 +90,7 @@ fn features_are_a_text_or_a_list() {
 }
 
 #[test]
-fn a_runtime_file_of_mimir_loads_with_limits_that_are_lists_and_one_of_two_names() {
+fn mimir_runtime_files_load_with_list_limits_and_aliases() {
     let text = "overrides:\n  t:\n    metric_relabel_configs: [{action: labeldrop, regex: a}]\n    blocked_queries: {a: b}\n\
                 \u{20}   compactor_blocks_retention_period: 30d\n";
     let (config, warnings) = read(text).unwrap();
@@ -117,7 +117,7 @@ fn overrides_start_from_the_limits_of_the_file() {
 }
 
 #[test]
-fn overrides_are_read_as_programs_write_them_and_typos_are_reported() {
+fn generated_overrides_load_and_typos_are_reported() {
     let text = "overrides:\n  a:\n    max_global_series_per_user: 3e+06\n    ingestion_rate: null\n  b: null\n";
     let config = read(text).unwrap().0;
     let limits = config.limits_of(&TenantId::new("a").unwrap());
@@ -183,14 +183,14 @@ fn flags_win_over_variables_and_these_over_the_file() {
 }
 
 #[test]
-fn a_wrong_value_is_found_by_its_place() {
+fn errors_name_the_origin_of_the_value() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("m.yaml");
     let load = |text: &str, variables: Variables<'_>| {
         std::fs::write(&file, text).unwrap();
         Config::load(Some(&file), variables, &[]).unwrap_err().to_string()
     };
-    for (text, wanted) in [
+    for (text, expected) in [
         ("zone: a\nshards: 0\n", "line 2: shards: must be from 1 to 4096, is 0"),
         (
             "\noverrides:\n  a: {max_label_names_per_series: 0}\n",
@@ -205,7 +205,7 @@ fn a_wrong_value_is_found_by_its_place() {
         ("zone: a\nzone: b\n", "duplicate mapping key: zone at line 2, column 1"),
     ] {
         let message = load(text, NO_VARIABLES);
-        assert!(message.starts_with(&format!("configuration {}: {wanted}", file.display())), "{message}");
+        assert!(message.starts_with(&format!("configuration {}: {expected}", file.display())), "{message}");
     }
     let message = load("shards: 3\n", &|name| (name == "METROLITH_SHARDS").then(|| "0".to_owned()));
     assert_eq!(message, "environment variable METROLITH_SHARDS: must be from 1 to 4096, is 0");

@@ -63,11 +63,11 @@ impl fmt::Debug for ByteSize {
 
 impl Value for ByteSize {
     fn set(&mut self, text: &str) -> Result<(), String> {
-        let wrong = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
+        let invalid = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
         let (number, shift) =
             SIZES.iter().find_map(|(suffix, shift)| Some((text.strip_suffix(suffix)?, *shift))).unwrap_or((text, 0));
-        let number: u64 = number.trim_end().parse().map_err(|_| wrong())?;
-        self.0 = number.checked_mul(1 << shift).ok_or_else(wrong)?;
+        let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
+        self.0 = number.checked_mul(1 << shift).ok_or_else(invalid)?;
         Ok(())
     }
 
@@ -232,15 +232,15 @@ impl Value for PathBuf {
 
 /// A list of strings: a YAML list in a file, comma-separated in a flag.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Texts(pub Vec<String>);
+pub struct StringList(pub Vec<String>);
 
 /// Separator for the items of a YAML list, which may contain commas.
-pub(super) const NEXT_TEXT: char = '\n';
+pub(super) const LIST_SEPARATOR: char = '\n';
 
-impl Value for Texts {
+impl Value for StringList {
     fn set(&mut self, text: &str) -> Result<(), String> {
-        let between = if text.contains(NEXT_TEXT) { NEXT_TEXT } else { ',' };
-        let texts = text.split(between).map(str::trim).filter(|text| !text.is_empty());
+        let separator = if text.contains(LIST_SEPARATOR) { LIST_SEPARATOR } else { ',' };
+        let texts = text.split(separator).map(str::trim).filter(|text| !text.is_empty());
         self.0 = texts.map(str::to_owned).collect();
         Ok(())
     }
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_what_they_write() {
+    fn sizes_round_trip() {
         for (bytes, text) in [(0, "0"), (1000, "1000"), (2048, "2KiB"), (3 << 30, "3GiB"), (1536 << 10, "1536KiB")] {
             assert_eq!(ByteSize(bytes).show(), text);
             let mut back = ByteSize(7);
@@ -317,26 +317,26 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_may_be_written_as_programs_do() {
+    fn integers_may_use_float_notation() {
         let mut series = 0_u64;
-        for (text, wanted) in [("7", 7), ("3e+06", 3_000_000), ("3.5e+06", 3_500_000), ("2.0", 2)] {
+        for (text, expected) in [("7", 7), ("3e+06", 3_000_000), ("3.5e+06", 3_500_000), ("2.0", 2)] {
             series.set(text).unwrap();
-            assert_eq!(series, wanted);
+            assert_eq!(series, expected);
         }
-        for wrong in ["", "1.5", "-1", "1e99", "NaN", "many"] {
-            assert!(series.set(wrong).is_err(), "{wrong}");
+        for invalid in ["", "1.5", "-1", "1e99", "NaN", "many"] {
+            assert!(series.set(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn addresses_are_taken_as_people_write_them() {
+    fn shorthand_addresses_are_accepted() {
         let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
-        for (text, wanted) in [("localhost:9", "127.0.0.1:9"), (":9", "0.0.0.0:9"), ("[::1]:9", "[::1]:9")] {
+        for (text, expected) in [("localhost:9", "127.0.0.1:9"), (":9", "0.0.0.0:9"), ("[::1]:9", "[::1]:9")] {
             address.set(text).unwrap();
-            assert_eq!(address.show(), wanted);
+            assert_eq!(address.show(), expected);
         }
-        for wrong in ["", "9009", "localhost", ":", ":99999", "example.com:9"] {
-            assert!(address.set(wrong).unwrap_err().contains("127.0.0.1:9009"), "{wrong}");
+        for invalid in ["", "9009", "localhost", ":", ":99999", "example.com:9"] {
+            assert!(address.set(invalid).unwrap_err().contains("127.0.0.1:9009"), "{invalid}");
         }
     }
 
@@ -347,9 +347,9 @@ mod tests {
             assert!(level.set(known).is_ok(), "{known}");
         }
         assert_eq!(level.directives(), "warn");
-        for wrong in ["debugg", "loud", "info,metrolith::raft=loud", "info.", "ｉｎｆｏ"] {
-            let error = level.set(wrong).unwrap_err();
-            assert!(error.contains(wrong) && error.contains("error, warn, info, debug, trace"), "{error}");
+        for invalid in ["debugg", "loud", "info,metrolith::raft=loud", "info.", "ｉｎｆｏ"] {
+            let error = level.set(invalid).unwrap_err();
+            assert!(error.contains(invalid) && error.contains("error, warn, info, debug, trace"), "{error}");
         }
     }
 

@@ -89,7 +89,7 @@ impl Clock for SystemClock {
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
     /// Offsets from monotonic time to the earliest and the latest plausible time, in milliseconds.
-    ahead_ms: [AtomicI64; 2],
+    offset_ms: [AtomicI64; 2],
 }
 
 /// The offset before the first clock comparison.
@@ -98,32 +98,32 @@ const UNKNOWN: i64 = i64::MIN;
 impl ClusterClock {
     /// Creates a clock that has not been compared yet.
     pub fn new(machine: Arc<dyn Clock>) -> Self {
-        Self { machine, ahead_ms: [AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN)] }
+        Self { machine, offset_ms: [AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN)] }
     }
 
     /// Sets the minimum and maximum offset of cluster time from this machine's monotonic clock.
-    pub fn set_ahead(&self, [earliest, latest]: [i64; 2]) {
-        self.ahead_ms[0].store(earliest, Ordering::Relaxed);
-        self.ahead_ms[1].store(latest, Ordering::Relaxed);
+    pub fn set_offsets(&self, [earliest, latest]: [i64; 2]) {
+        self.offset_ms[0].store(earliest, Ordering::Relaxed);
+        self.offset_ms[1].store(latest, Ordering::Relaxed);
     }
 
     /// The offsets last passed to [`Self::set_offsets`].
-    pub fn ahead(&self) -> Option<[i64; 2]> {
-        let ahead = [0, 1].map(|side| self.ahead_ms[side].load(Ordering::Relaxed));
-        (!ahead.contains(&UNKNOWN)).then_some(ahead)
+    pub fn offsets(&self) -> Option<[i64; 2]> {
+        let offsets = [0, 1].map(|side| self.offset_ms[side].load(Ordering::Relaxed));
+        (!offsets.contains(&UNKNOWN)).then_some(offsets)
     }
 
-    fn by(&self, ahead_ms: &AtomicI64) -> i64 {
-        match ahead_ms.load(Ordering::Relaxed) {
+    fn time_with_offset(&self, offset_ms: &AtomicI64) -> i64 {
+        match offset_ms.load(Ordering::Relaxed) {
             UNKNOWN => self.machine.now_ms(),
-            ahead => self.machine.monotonic().as_millis() as i64 + ahead,
+            offsets => self.machine.monotonic().as_millis() as i64 + offsets,
         }
     }
 }
 
 impl Clock for ClusterClock {
     fn now_ms(&self) -> i64 {
-        self.by(&self.ahead_ms[0])
+        self.time_with_offset(&self.offset_ms[0])
     }
 
     fn monotonic(&self) -> Duration {
@@ -131,7 +131,7 @@ impl Clock for ClusterClock {
     }
 
     fn latest_ms(&self) -> i64 {
-        self.by(&self.ahead_ms[1])
+        self.time_with_offset(&self.offset_ms[1])
     }
 
     fn machine_ms(&self) -> i64 {
@@ -139,7 +139,7 @@ impl Clock for ClusterClock {
     }
 
     fn is_compared(&self) -> bool {
-        self.ahead_ms[0].load(Ordering::Relaxed) != UNKNOWN
+        self.offset_ms[0].load(Ordering::Relaxed) != UNKNOWN
     }
 
     fn thread_cpu(&self) -> Option<Duration> {

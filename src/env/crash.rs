@@ -10,22 +10,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// `name` or `name:n` (the n-th time the point is passed, from 1).
 const VARIABLE: &str = "METROLITH_CRASH_AT";
 
-struct Plan {
+struct CrashPlan {
     name: String,
-    left: AtomicU64,
+    remaining: AtomicU64,
 }
 
 /// Aborts the process if `METROLITH_CRASH_AT` selects this point.
 pub fn point(name: &str) {
-    static PLAN: OnceLock<Option<Plan>> = OnceLock::new();
+    static PLAN: OnceLock<Option<CrashPlan>> = OnceLock::new();
     let plan = PLAN.get_or_init(|| {
-        let wish = std::env::var(VARIABLE).ok()?;
-        let (name, n) = wish.split_once(':').unwrap_or((&wish, "1"));
-        Some(Plan { name: name.to_owned(), left: AtomicU64::new(n.parse().unwrap_or(1)) })
+        let spec = std::env::var(VARIABLE).ok()?;
+        let (name, n) = spec.split_once(':').unwrap_or((&spec, "1"));
+        Some(CrashPlan { name: name.to_owned(), remaining: AtomicU64::new(n.parse().unwrap_or(1)) })
     });
     if let Some(plan) = plan
         && plan.name == name
-        && plan.left.fetch_sub(1, Ordering::SeqCst) == 1
+        && plan.remaining.fetch_sub(1, Ordering::SeqCst) == 1
     {
         eprintln!("crash point {name} reached, aborting as requested by {VARIABLE}");
         std::process::abort();

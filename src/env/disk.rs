@@ -105,16 +105,21 @@ struct SystemFile(fs::File);
 ///
 /// Other errors are unchanged and stop the node. Freeing space does not help a file that is too large (EFBIG), and a
 /// file system that became read-only (EROFS) is damaged.
-fn told(e: io::Error) -> io::Error {
+fn map_exhaustion(e: io::Error) -> io::Error {
     let too_many_files = matches!(Errno::from_io_error(&e), Some(Errno::MFILE | Errno::NFILE));
-    let waits = too_many_files || e.kind() == io::ErrorKind::QuotaExceeded;
-    if waits { io::Error::new(io::ErrorKind::StorageFull, e) } else { e }
+    let is_exhausted = too_many_files || e.kind() == io::ErrorKind::QuotaExceeded;
+    if is_exhausted { io::Error::new(io::ErrorKind::StorageFull, e) } else { e }
 }
 
 impl Disk for SystemDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let file =
-            fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path).map_err(told)?;
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(path)
+            .map_err(map_exhaustion)?;
         Ok(Arc::new(SystemFile(file)))
     }
 
@@ -123,7 +128,7 @@ impl Disk for SystemDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to).map_err(told)
+        fs::rename(from, to).map_err(map_exhaustion)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -144,10 +149,10 @@ impl Disk for SystemDisk {
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let missing = dir.ancestors().take_while(|d| !d.as_os_str().is_empty() && !d.exists()).count();
-        fs::create_dir_all(dir).map_err(told)?;
+        fs::create_dir_all(dir).map_err(map_exhaustion)?;
         // Sync even if the directory existed: an earlier process may have crashed between creating and syncing it.
-        for made in dir.ancestors().take(missing.max(1)) {
-            match made.parent() {
+        for created in dir.ancestors().take(missing.max(1)) {
+            match created.parent() {
                 Some(parent) if !parent.as_os_str().is_empty() => self.sync_dir(parent)?,
                 _ => self.sync_dir(Path::new("."))?,
             }
@@ -156,13 +161,13 @@ impl Disk for SystemDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(told)
+        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(map_exhaustion)
     }
 }
 
 impl DiskFile for SystemFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset).map_err(told)
+        self.0.write_all_at(bytes, offset).map_err(map_exhaustion)
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {

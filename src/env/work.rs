@@ -8,11 +8,11 @@ use tokio::task::{JoinError, spawn_blocking};
 use super::rng;
 
 /// Runs a CPU-heavy future without stalling async tasks. Fails if it panics or the runtime shuts down.
-pub async fn apart<F>(work: F) -> Result<F::Output, JoinError>
+pub async fn offload<F>(work: F) -> Result<F::Output, JoinError>
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    if rng::is_fixed() {
+    if rng::is_seeded() {
         return Ok(work.await);
     }
     let runtime = Handle::current();

@@ -8,7 +8,7 @@
 //! *Not here:* limits (`ingest::rooms`), early flushes (`ingest::flush`).
 
 use super::core::Head;
-use super::left::Left;
+use super::left::RetiredSeries;
 use crate::model::TenantId;
 
 /// A series counts as being written for this many minutes after its last sample.
@@ -23,34 +23,34 @@ pub(super) struct Activity {
     /// Series that were being written at the last count, plus those created since.
     written: u64,
     /// Series that were retired while they were being written.
-    left: Left,
+    retired: RetiredSeries,
 }
 
 impl Activity {
     /// Counts a new series, which may be a recently retired one.
-    pub(super) fn begin(&mut self, hash: u64) {
-        self.left.remove(hash);
+    pub(super) fn add(&mut self, hash: u64) {
+        self.retired.remove(hash);
         self.active += 1;
         self.written += 1;
     }
 
     /// Counts a series that is retired `idle` minutes after its last sample. Call [`Activity::finish_retiring`] after
     /// the last one.
-    pub(super) fn end(&mut self, hash: u64, seen: u16, idle: u16) {
+    pub(super) fn retire(&mut self, hash: u64, seen: u16, idle: u16) {
         self.active = self.active.saturating_sub(1);
         if idle <= WRITTEN_MINUTES {
             self.written = self.written.saturating_sub(1);
-            self.left.add(hash, seen);
+            self.retired.add(hash, seen);
         }
     }
 
     /// Completes a run of [`Activity::retire`] calls.
-    pub(super) fn settle(&mut self) {
-        self.left.settle();
+    pub(super) fn finish_retiring(&mut self) {
+        self.retired.sort();
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.left.heap_bytes()
+        self.retired.heap_bytes()
     }
 }
 
@@ -63,7 +63,7 @@ impl Head {
         let idle: Vec<u16> = self.tenants.iter().map(|tenant| idle_minutes(&tenant.id)).collect();
         for tenant in &mut self.tenants {
             let activity = &mut tenant.activity;
-            activity.left.keep(|seen| minute.wrapping_sub(seen) <= WRITTEN_MINUTES);
+            activity.retired.retain(|seen| minute.wrapping_sub(seen) <= WRITTEN_MINUTES);
             (activity.active, activity.written) = (0, 0);
         }
         for (_, series) in self.slab.iter() {
@@ -78,12 +78,12 @@ impl Head {
     /// Active series of a tenant, including any that became idle since the last count.
     pub fn active_series(&self, tenant: &TenantId) -> u64 {
         let activity = self.tenant(tenant).map(|n| &self.tenants[n.0 as usize].activity);
-        activity.map_or(0, |activity| activity.active + activity.left.len())
+        activity.map_or(0, |activity| activity.active + activity.retired.len())
     }
 
     /// Whether a flush retired the series while it was being written.
-    pub fn comes_back(&self, tenant: &TenantId, hash: u64) -> bool {
-        self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.left.contains(hash))
+    pub fn is_recently_retired(&self, tenant: &TenantId, hash: u64) -> bool {
+        self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.retired.contains(hash))
     }
 
     /// Number of series being written, over all tenants. A flush does not free them: they are recreated at once.

@@ -14,19 +14,19 @@
 
 use std::sync::Arc;
 
-use super::core::{Head, Tenant};
-use super::exemplars::Entry;
-use super::late::{LateSample, LateSamples, repeated};
-use super::ooo::Value;
+use super::core::{Head, HeadTenant};
+use super::exemplars::ExemplarEntry;
+use super::late::{LateSample, LateSamples, duplicate_verdict};
+use super::ooo::OooValue;
 use super::series::Series;
 use super::window::{Windows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
 
 /// A float chunk is full at this many samples.
-pub(super) const FULL_SAMPLES: usize = 1024;
+pub(super) const MAX_CHUNK_SAMPLES: usize = 1024;
 /// A float chunk is full at this many bytes, a histogram chunk at twice as many.
-pub(super) const FULL_BYTES: usize = 2048;
+pub(super) const MAX_CHUNK_BYTES: usize = 2048;
 
 /// The result of appending a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -42,7 +42,7 @@ pub enum Verdict {
     /// The series id is unknown or retired: resolve the labels again.
     UnknownSeries = 4,
     /// The head is at its window limit: retry after a flush.
-    NoRoom = 5,
+    TooManyWindows = 5,
 }
 
 impl Head {
@@ -50,8 +50,8 @@ impl Head {
     /// `ooo_limit_ms` are refused. All in milliseconds.
     pub fn append_float(&mut self, id: SeriesId, t: i64, v: f64, start: i64, ooo_limit_ms: i64) -> Verdict {
         let mut late = LateSamples::default();
-        let judged = self.take_float(id, &SampleRow { t, v, start }, ooo_limit_ms, (0, &mut late));
-        judged.unwrap_or_else(|| self.settle_one(late))
+        let verdict = self.append_float_row(id, &SampleRow { t, v, start }, ooo_limit_ms, (0, &mut late));
+        verdict.unwrap_or_else(|| self.apply_one_late(late))
     }
 
     /// Like [`Head::append_float`], for a native histogram.
@@ -64,14 +64,14 @@ impl Head {
         ooo_limit_ms: i64,
     ) -> Verdict {
         let mut late = LateSamples::default();
-        let judged = self.take_histogram(id, HistogramRow { t, h, start }, ooo_limit_ms, (0, &mut late));
-        judged.unwrap_or_else(|| self.settle_one(late))
+        let verdict = self.append_histogram_row(id, HistogramRow { t, h, start }, ooo_limit_ms, (0, &mut late));
+        verdict.unwrap_or_else(|| self.apply_one_late(late))
     }
 
     /// Appends a float, the `row`th sample of an entry. A late sample may be deferred to `late`, and then gets its
     /// verdict in [`Head::apply_late`].
     #[inline]
-    pub fn take_float(
+    pub fn append_float_row(
         &mut self,
         id: SeriesId,
         sample: &SampleRow,
@@ -89,24 +89,24 @@ impl Head {
         if t <= series.floats.last_t() {
             // Fast path for a retried request, as long as no newer sample has arrived.
             if t == series.floats.last_t() && !series.floats.is_empty() {
-                return Some(repeated(&Value::Float(series.floats.last_v()), &Value::Float(v)));
+                return Some(duplicate_verdict(&OooValue::Float(series.floats.last_v()), &OooValue::Float(v)));
             }
-            self.keep_late(late, window, LateSample::new((slot, row), (t, start), Value::Float(v)));
+            self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Float(v)));
             return None;
         }
         let fits = !series.floats.is_empty()
             && series.window == window
-            && series.floats.len() < FULL_SAMPLES
-            && series.floats.bytes() < FULL_BYTES;
+            && series.floats.len() < MAX_CHUNK_SAMPLES
+            && series.floats.bytes() < MAX_CHUNK_BYTES;
         if !fits {
-            if late.may_crowd(&self.windows) {
-                self.settle(late);
-                return self.take_float(id, sample, ooo_limit_ms, (row, late));
+            if late.may_reach_window_limit(&self.windows) {
+                self.apply_late(late);
+                return self.append_float_row(id, sample, ooo_limit_ms, (row, late));
             }
             if !self.windows.admits(window) {
-                return Some(Verdict::NoRoom);
+                return Some(Verdict::TooManyWindows);
             }
-            begin(series, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
         if start != 0 || series.extra.is_some() {
             push_start(series, &mut self.series_bytes, start);
@@ -120,7 +120,7 @@ impl Head {
     }
 
     /// Like [`Head::append_float_row`], for a native histogram.
-    pub fn take_histogram(
+    pub fn append_histogram_row(
         &mut self,
         id: SeriesId,
         sample: HistogramRow,
@@ -138,21 +138,21 @@ impl Head {
         if t <= series.floats.last_t() {
             let newest = series.histograms().filter(|_| t == series.floats.last_t()).and_then(HistogramEncoder::last);
             if let Some(newest) = newest {
-                return Some(repeated(&Value::Histogram(Arc::clone(newest)), &Value::Histogram(h)));
+                return Some(duplicate_verdict(&OooValue::Histogram(Arc::clone(newest)), &OooValue::Histogram(h)));
             }
-            self.keep_late(late, window, LateSample::new((slot, row), (t, start), Value::Histogram(h)));
+            self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Histogram(h)));
             return None;
         }
-        let fits = |e: &HistogramEncoder| e.bytes() < 2 * FULL_BYTES && e.accepts(&h);
+        let fits = |e: &HistogramEncoder| e.bytes() < 2 * MAX_CHUNK_BYTES && e.accepts(&h);
         if series.window != window || !series.histograms().is_some_and(fits) {
-            if late.may_crowd(&self.windows) {
-                self.settle(late);
-                return self.take_histogram(id, HistogramRow { t, h, start }, ooo_limit_ms, (row, late));
+            if late.may_reach_window_limit(&self.windows) {
+                self.apply_late(late);
+                return self.append_histogram_row(id, HistogramRow { t, h, start }, ooo_limit_ms, (row, late));
             }
             if !self.windows.admits(window) {
-                return Some(Verdict::NoRoom);
+                return Some(Verdict::TooManyWindows);
             }
-            begin(series, &mut self.windows, &mut self.series_bytes, window);
+            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
         push_start(series, &mut self.series_bytes, start);
         let before = series.heap_bytes();
@@ -174,16 +174,16 @@ impl Head {
             return Verdict::UnknownSeries;
         };
         let Some(window) = window_of(row.t) else { return Verdict::TooOld };
-        let tenant: &mut Tenant = &mut self.tenants[series.tenant as usize];
+        let tenant: &mut HeadTenant = &mut self.tenants[series.tenant as usize];
         let exemplar = crate::model::Exemplar { labels: row.labels.clone(), value: row.v, t: row.t };
-        let entry = Entry { series: id.0, generation: self.windows.generation(window), exemplar };
+        let entry = ExemplarEntry { series: id.0, generation: self.windows.generation(window), exemplar };
         tenant.exemplars.push(entry, self.options.exemplars)
     }
 }
 
 /// Finishes the open chunk and opens the window of the next one.
 #[cold]
-fn begin(series: &mut Series, windows: &mut Windows, bytes: &mut usize, window: i32) {
+fn start_chunk(series: &mut Series, windows: &mut Windows, bytes: &mut usize, window: i32) {
     let before = series.heap_bytes();
     series.seal();
     *bytes = *bytes + series.heap_bytes() - before;

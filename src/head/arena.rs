@@ -7,10 +7,10 @@
 
 use super::series::Series;
 
-const SLOTS: usize = 512;
-const IDS: usize = 1024;
-const PAIRS: usize = 1 << 14;
-const NONE: u32 = u32::MAX;
+const SLOTS_PER_PAGE: usize = 512;
+const IDS_PER_PAGE: usize = 1024;
+const PAIRS_PER_PAGE: usize = 1 << 14;
+const NO_SLOT: u32 = u32::MAX;
 
 /// Stores series, indexed by slot.
 #[derive(Debug, Default)]
@@ -22,29 +22,30 @@ pub(super) struct Slab {
 impl Slab {
     pub(super) fn insert(&mut self, series: Series) -> u32 {
         if let Some(slot) = self.free.pop() {
-            self.pages[slot as usize / SLOTS][slot as usize % SLOTS] = Some(series);
+            self.pages[slot as usize / SLOTS_PER_PAGE][slot as usize % SLOTS_PER_PAGE] = Some(series);
             return slot;
         }
-        if self.pages.last().is_none_or(|page| page.len() == SLOTS) {
-            self.pages.push(Vec::with_capacity(SLOTS));
+        if self.pages.last().is_none_or(|page| page.len() == SLOTS_PER_PAGE) {
+            self.pages.push(Vec::with_capacity(SLOTS_PER_PAGE));
         }
         let page = self.pages.len() - 1;
         self.pages[page].push(Some(series));
-        (page * SLOTS + self.pages[page].len() - 1) as u32
+        (page * SLOTS_PER_PAGE + self.pages[page].len() - 1) as u32
     }
 
     #[inline]
     pub(super) fn get(&self, slot: u32) -> Option<&Series> {
-        self.pages.get(slot as usize / SLOTS)?.get(slot as usize % SLOTS)?.as_ref()
+        self.pages.get(slot as usize / SLOTS_PER_PAGE)?.get(slot as usize % SLOTS_PER_PAGE)?.as_ref()
     }
 
     #[inline]
     pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut Series> {
-        self.pages.get_mut(slot as usize / SLOTS)?.get_mut(slot as usize % SLOTS)?.as_mut()
+        self.pages.get_mut(slot as usize / SLOTS_PER_PAGE)?.get_mut(slot as usize % SLOTS_PER_PAGE)?.as_mut()
     }
 
     pub(super) fn remove(&mut self, slot: u32) -> Option<Series> {
-        let series = self.pages.get_mut(slot as usize / SLOTS)?.get_mut(slot as usize % SLOTS)?.take()?;
+        let series =
+            self.pages.get_mut(slot as usize / SLOTS_PER_PAGE)?.get_mut(slot as usize % SLOTS_PER_PAGE)?.take()?;
         self.free.push(slot);
         Some(series)
     }
@@ -61,7 +62,7 @@ impl Slab {
 
     /// Whether the slab is large and more than three quarters of its slots have been freed.
     pub(super) fn is_sparse(&self) -> bool {
-        let slots = self.pages.len() * SLOTS;
+        let slots = self.pages.len() * SLOTS_PER_PAGE;
         self.pages.len() > 4 && (slots - self.free.len()) * 4 < slots
     }
 
@@ -71,14 +72,14 @@ impl Slab {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.pages.len() * (SLOTS * size_of::<Option<Series>>() + 24) + self.free.capacity() * 4
+        self.pages.len() * (SLOTS_PER_PAGE * size_of::<Option<Series>>() + 24) + self.free.capacity() * 4
     }
 }
 
 #[derive(Debug)]
 struct IdPage {
     live: u32,
-    slots: [u32; IDS],
+    slots: [u32; IDS_PER_PAGE],
 }
 
 /// Maps series ids to slots. A page is freed when its last series is removed.
@@ -90,25 +91,25 @@ pub(super) struct IdMap {
 impl IdMap {
     #[inline]
     pub(super) fn get(&self, id: u32) -> Option<u32> {
-        let page = self.pages.get(id as usize / IDS)?.as_ref()?;
-        let slot = page.slots[id as usize % IDS];
-        (slot != NONE).then_some(slot)
+        let page = self.pages.get(id as usize / IDS_PER_PAGE)?.as_ref()?;
+        let slot = page.slots[id as usize % IDS_PER_PAGE];
+        (slot != NO_SLOT).then_some(slot)
     }
 
     pub(super) fn insert(&mut self, id: u32, slot: u32) {
-        let at = id as usize / IDS;
+        let at = id as usize / IDS_PER_PAGE;
         if self.pages.len() <= at {
             self.pages.resize_with(at + 1, || None);
         }
-        let page = self.pages[at].get_or_insert_with(|| Box::new(IdPage { live: 0, slots: [NONE; IDS] }));
-        page.slots[id as usize % IDS] = slot;
+        let page = self.pages[at].get_or_insert_with(|| Box::new(IdPage { live: 0, slots: [NO_SLOT; IDS_PER_PAGE] }));
+        page.slots[id as usize % IDS_PER_PAGE] = slot;
         page.live += 1;
     }
 
     pub(super) fn remove(&mut self, id: u32) {
-        let Some(page) = self.pages.get_mut(id as usize / IDS) else { return };
+        let Some(page) = self.pages.get_mut(id as usize / IDS_PER_PAGE) else { return };
         if let Some(inner) = page {
-            inner.slots[id as usize % IDS] = NONE;
+            inner.slots[id as usize % IDS_PER_PAGE] = NO_SLOT;
             inner.live -= 1;
             if inner.live == 0 {
                 *page = None;
@@ -132,21 +133,24 @@ pub(super) struct LabelArena {
 impl LabelArena {
     /// Stores a list and returns its offset.
     pub(super) fn push(&mut self, pairs: &[u32]) -> u32 {
-        debug_assert!(pairs.len() <= PAIRS, "BUG: a series has {} labels", pairs.len());
-        if self.pages.last().is_none_or(|page| page.len() + pairs.len() > PAIRS) {
-            self.pages.push(Vec::with_capacity(PAIRS));
+        debug_assert!(pairs.len() <= PAIRS_PER_PAGE, "BUG: a series has {} labels", pairs.len());
+        if self.pages.last().is_none_or(|page| page.len() + pairs.len() > PAIRS_PER_PAGE) {
+            self.pages.push(Vec::with_capacity(PAIRS_PER_PAGE));
         }
         let page = self.pages.len() - 1;
         let at = self.pages[page].len();
         self.pages[page].extend_from_slice(pairs);
         self.live += pairs.len();
-        (page * PAIRS + at) as u32
+        (page * PAIRS_PER_PAGE + at) as u32
     }
 
     #[inline]
     pub(super) fn get(&self, at: u32, len: u16) -> &[u32] {
-        let from = at as usize % PAIRS;
-        self.pages.get(at as usize / PAIRS).and_then(|page| page.get(from..from + usize::from(len))).unwrap_or_default()
+        let from = at as usize % PAIRS_PER_PAGE;
+        self.pages
+            .get(at as usize / PAIRS_PER_PAGE)
+            .and_then(|page| page.get(from..from + usize::from(len)))
+            .unwrap_or_default()
     }
 
     pub(super) fn release(&mut self, len: u16) {
@@ -154,11 +158,11 @@ impl LabelArena {
     }
 
     /// Whether the arena is large and more than half of it belongs to removed series.
-    pub(super) fn wants_rebuild(&self) -> bool {
-        self.pages.len() > 4 && self.live * 2 < self.pages.len() * PAIRS
+    pub(super) fn needs_rebuild(&self) -> bool {
+        self.pages.len() > 4 && self.live * 2 < self.pages.len() * PAIRS_PER_PAGE
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.pages.len() * (PAIRS * 4 + 24)
+        self.pages.len() * (PAIRS_PER_PAGE * 4 + 24)
     }
 }

@@ -13,7 +13,7 @@ use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 #[derive(Debug)]
-struct Entry {
+struct LookupEntry {
     fingerprint: u64,
     id: u32,
     slot: u32,
@@ -21,12 +21,12 @@ struct Entry {
 
 /// Maps label sets to series, for all tenants of a head.
 #[derive(Debug)]
-pub(super) struct ByLabels {
-    table: HashTable<Entry>,
+pub(super) struct SeriesLookup {
+    table: HashTable<LookupEntry>,
     seed: u64,
 }
 
-impl ByLabels {
+impl SeriesLookup {
     pub(super) fn new(seed: u64) -> Self {
         Self { table: HashTable::new(), seed }
     }
@@ -50,8 +50,8 @@ impl ByLabels {
     }
 
     /// Id of the series with this hash whose slot satisfies `is_match`.
-    pub(super) fn find_exact(&self, hash: u64, is_it: impl Fn(u32) -> bool) -> Option<u32> {
-        self.table.find(hash, |e| is_it(e.slot)).map(|e| e.id)
+    pub(super) fn find_exact(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
+        self.table.find(hash, |e| is_match(e.slot)).map(|e| e.id)
     }
 
     /// Adds a series. `hash_of` returns the series hash of a slot.
@@ -62,7 +62,7 @@ impl ByLabels {
         hash_of: impl Fn(u32) -> u64,
     ) {
         let fingerprint = self.fingerprint(tenant, canonical);
-        self.table.insert_unique(hash, Entry { fingerprint, id, slot }, |e| hash_of(e.slot));
+        self.table.insert_unique(hash, LookupEntry { fingerprint, id, slot }, |e| hash_of(e.slot));
     }
 
     pub(super) fn remove(&mut self, hash: u64, id: u32) {
@@ -81,7 +81,7 @@ impl ByLabels {
 
     pub(super) fn heap_bytes(&self) -> usize {
         // One control byte per slot, of which 7/8 are used.
-        self.table.capacity() * 8 / 7 * (size_of::<Entry>() + 1)
+        self.table.capacity() * 8 / 7 * (size_of::<LookupEntry>() + 1)
     }
 }
 
@@ -91,10 +91,10 @@ mod tests {
 
     #[test]
     fn label_sets_with_equal_series_hashes_stay_apart() {
-        let mut table = ByLabels::new(7);
+        let mut table = SeriesLookup::new(7);
         table.insert((0, 42, "a"), (1, 0), |_| 42);
         table.insert((0, 42, "b"), (2, 1), |_| 42);
-        let find = |table: &ByLabels, labels| table.find(42, table.fingerprint(0, labels));
+        let find = |table: &SeriesLookup, labels| table.find(42, table.fingerprint(0, labels));
         assert_eq!(["a", "b", "c"].map(|l| find(&table, l)), [Some(1), Some(2), None]);
         assert_eq!(table.find(42, table.fingerprint(1, "a")), None, "another tenant");
         assert_eq!(table.find_exact(42, |slot| slot == 1), Some(2));

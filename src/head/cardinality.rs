@@ -1,7 +1,7 @@
 //! Cardinality statistics, for finding the labels that cause the most series.
 
-use super::matching::sure;
-use super::reader::{ENTRIES, HeadReader, VALUE_WORK};
+use super::matching::infallible;
+use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
 use crate::model::Matcher;
 
 /// Series counts per label pair. They are copied out of the head because aggregating takes longer than copying.
@@ -38,11 +38,11 @@ impl HeadReader<'_> {
         matchers: &[Matcher],
         mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
-        let wanted = (!matchers.is_empty()).then(|| self.matching(matchers));
+        let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
         let mut admitted = 0;
         // `next` is the index of the next value of the last name.
-        let (_, mut pairs) = self.each_place(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
-            for _ in 0..ENTRIES {
+        let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
+            for _ in 0..ITEMS_PER_SLICE {
                 let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);
                 let Some(pair) = name.and_then(|name| name.pairs.get(*next)).map(|id| tenant.index.pair(*id)) else {
                     let [name] = tenant.index.names_from(out.names.len(), 1) else { return Ok(false) };
@@ -51,7 +51,7 @@ impl HeadReader<'_> {
                     continue;
                 };
                 *next += 1;
-                let series = wanted.as_ref().map_or_else(|| pair.postings.len(), |ids| pair.postings.count_in(ids));
+                let series = selected.as_ref().map_or_else(|| pair.postings.len(), |ids| pair.postings.count_in(ids));
                 if series > 0 {
                     out.texts.push_str(&pair.value);
                     out.values.push((out.names.len() as u32 - 1, out.texts.len(), series));
@@ -62,20 +62,20 @@ impl HeadReader<'_> {
             admitted = admitted.max(bytes);
             Ok(true)
         })?;
-        pairs.series = wanted.map_or_else(|| self.series(), |ids| ids.len());
+        pairs.series = selected.map_or_else(|| self.series(), |ids| ids.len());
         Ok(pairs)
     }
 
     /// Number of the tenant's series.
     fn series(&self) -> u64 {
-        self.now().map_or(0, |(_, tenant)| tenant.index.all.len())
+        self.current().map_or(0, |(_, tenant)| tenant.index.all.len())
     }
 
     /// Number of the tenant's chunks, including open ones. O(series).
     pub fn chunks(&mut self) -> u64 {
-        let Some((_, tenant)) = self.now() else { return 0 };
-        let (all, mut chunks) = (tenant.index.all.clone(), tenant.left_out);
-        sure(self.each_series(&all, |_, _, series| {
+        let Some((_, tenant)) = self.current() else { return 0 };
+        let (all, mut chunks) = (tenant.index.all.clone(), tenant.omitted_chunks);
+        infallible(self.each_series(&all, |_, _, series| {
             chunks = chunks.saturating_add(series.chunks());
             Ok(VALUE_WORK)
         }));

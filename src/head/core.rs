@@ -19,10 +19,10 @@ use hashbrown::HashMap;
 
 use super::activity::Activity;
 use super::arena::{IdMap, LabelArena, Slab};
-use super::by_labels::ByLabels;
-use super::exemplars::Exemplars;
-use super::index::Index;
-use super::metadata::Metadata;
+use super::by_labels::SeriesLookup;
+use super::exemplars::ExemplarRing;
+use super::index::InvertedIndex;
+use super::metadata::MetadataStore;
 use super::series::Series;
 use super::window::{WindowInfo, Windows, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
@@ -48,16 +48,16 @@ impl Default for HeadOptions {
 pub struct TenantIdx(pub u32);
 
 #[derive(Debug)]
-pub(super) struct Tenant {
+pub(super) struct HeadTenant {
     pub(super) id: TenantId,
     /// Newest accepted timestamp; `i64::MIN` before the first.
     pub(super) newest: i64,
-    pub(super) index: Index,
-    pub(super) exemplars: Exemplars,
-    pub(super) metadata: Metadata,
+    pub(super) index: InvertedIndex,
+    pub(super) exemplars: ExemplarRing,
+    pub(super) metadata: MetadataStore,
     pub(super) activity: Activity,
     /// Number of chunks omitted from a head part; 0 in a complete head.
-    pub(super) left_out: u64,
+    pub(super) omitted_chunks: u64,
 }
 
 /// Statistics of one tenant in one shard.
@@ -69,7 +69,7 @@ pub struct TenantStats {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Stats {
+pub struct HeadUsage {
     /// Series of all tenants.
     pub series: usize,
     /// Heap bytes held (a close estimate).
@@ -82,17 +82,17 @@ pub struct Stats {
 #[derive(Debug)]
 pub struct Head {
     pub(super) options: HeadOptions,
-    pub(super) tenants: Vec<Tenant>,
+    pub(super) tenants: Vec<HeadTenant>,
     pub(super) by_tenant: HashMap<TenantId, u32, FixedState>,
     pub(super) slab: Slab,
     pub(super) ids: IdMap,
-    pub(super) by_labels: ByLabels,
+    pub(super) by_labels: SeriesLookup,
     pub(super) labels: LabelArena,
     pub(super) windows: Windows,
     pub(super) next_id: u32,
     /// Replaced whenever series are retired, which may change the ids and list positions of label pairs. Readers
     /// compare it by pointer.
-    pub(super) places: Arc<()>,
+    pub(super) layout_token: Arc<()>,
     pub(super) series: usize,
     /// Heap bytes of all series, excluding their slots.
     pub(super) series_bytes: usize,
@@ -110,11 +110,11 @@ impl Head {
             by_tenant: HashMap::default(),
             slab: Slab::default(),
             ids: IdMap::default(),
-            by_labels: ByLabels::new(seed),
+            by_labels: SeriesLookup::new(seed),
             labels: LabelArena::default(),
             windows: Windows::default(),
             next_id: 1,
-            places: Arc::default(),
+            layout_token: Arc::default(),
             series: 0,
             series_bytes: 0,
             scratch: Vec::new(),
@@ -133,14 +133,14 @@ impl Head {
             return TenantIdx(*n);
         }
         let n = self.tenants.len() as u32;
-        self.tenants.push(Tenant {
+        self.tenants.push(HeadTenant {
             id: tenant.clone(),
             newest: i64::MIN,
-            index: Index::default(),
-            exemplars: Exemplars::default(),
-            metadata: Metadata::default(),
+            index: InvertedIndex::default(),
+            exemplars: ExemplarRing::default(),
+            metadata: MetadataStore::default(),
             activity: Activity::default(),
-            left_out: 0,
+            omitted_chunks: 0,
         });
         self.by_tenant.insert(tenant.clone(), n);
         TenantIdx(n)
@@ -178,12 +178,12 @@ impl Head {
     /// Like [`Head::lookup`], but compares the labels themselves, as `apply` requires.
     fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
-        let is_it = |slot| {
+        let is_match = |slot| {
             self.slab.get(slot).is_some_and(|s| {
                 s.tenant == tenant.0 && index.is_same(self.labels.get(s.labels_at, s.label_count), canonical)
             })
         };
-        self.by_labels.find_exact(hash, is_it).map(SeriesId)
+        self.by_labels.find_exact(hash, is_match).map(SeriesId)
     }
 
     /// Returns the series with this label set, creating it if necessary.
@@ -208,7 +208,7 @@ impl Head {
         let mut list = std::mem::take(&mut self.scratch);
         self.tenants[tenant.0 as usize].index.add_series(id, canonical, &mut list);
         let at = self.labels.push(&list);
-        self.tenants[tenant.0 as usize].activity.begin(hash);
+        self.tenants[tenant.0 as usize].activity.add(hash);
         let mut series = Series::new(id, tenant.0, hash, at, list.len() as u16);
         series.seen = self.minute;
         let slot = self.slab.insert(series);
@@ -240,15 +240,15 @@ impl Head {
         Some(TenantStats { series: tenant.index.all.len() as usize, newest_t: tenant.newest })
     }
 
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> HeadUsage {
         let samples = self.windows.list().iter().map(|w| w.samples).sum();
-        Stats { series: self.series, bytes: self.bytes(), samples }
+        HeadUsage { series: self.series, bytes: self.bytes(), samples }
     }
 
     /// Heap bytes held: exact for samples and tables, estimated for postings. O(tenants).
     pub fn bytes(&self) -> usize {
         let tenants = self.tenants.iter().map(|t| {
-            size_of::<Tenant>()
+            size_of::<HeadTenant>()
                 + t.index.heap_bytes()
                 + t.exemplars.heap_bytes()
                 + t.metadata.heap_bytes()
@@ -280,11 +280,11 @@ impl Head {
         assert_eq!(self.slab.iter().count(), self.series, "BUG: number of series");
         assert_eq!(self.tenants.iter().map(|t| t.index.all.len()).sum::<u64>(), self.series as u64, "BUG: postings");
         assert_eq!(bytes, self.series_bytes, "BUG: bytes of series");
-        assert!(self.windows_are_sound(), "BUG: samples per window: {:?}", self.windows.list());
+        assert!(self.windows_are_consistent(), "BUG: samples per window: {:?}", self.windows.list());
     }
 
     /// Whether the windows are well ordered and their sample counts match the series.
-    pub(super) fn windows_are_sound(&self) -> bool {
+    pub(super) fn windows_are_consistent(&self) -> bool {
         let mut counted = BTreeMap::<(i64, u32), u64>::new();
         for (_, series) in self.slab.iter() {
             series.count_samples(|window, generation, n| {

@@ -23,7 +23,7 @@ pub struct SeriesExemplars {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Entry {
+pub(super) struct ExemplarEntry {
     pub(super) series: u32,
     /// The window generation that the exemplar is flushed with.
     pub(super) generation: u32,
@@ -31,8 +31,8 @@ pub(super) struct Entry {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Exemplars {
-    ring: VecDeque<Entry>,
+pub(super) struct ExemplarRing {
+    ring: VecDeque<ExemplarEntry>,
     /// Sequence number of the ring's first entry.
     first: u64,
     /// Sequence number of the newest entry of each series.
@@ -40,13 +40,13 @@ pub(super) struct Exemplars {
     bytes: usize,
 }
 
-fn entry_bytes(entry: &Entry) -> usize {
-    size_of::<Entry>() + entry.exemplar.labels.heap_bytes()
+fn entry_bytes(entry: &ExemplarEntry) -> usize {
+    size_of::<ExemplarEntry>() + entry.exemplar.labels.heap_bytes()
 }
 
-impl Exemplars {
+impl ExemplarRing {
     /// Adds an exemplar, evicting the oldest to stay within `max`.
-    pub(super) fn push(&mut self, entry: Entry, max: usize) -> Verdict {
+    pub(super) fn push(&mut self, entry: ExemplarEntry, max: usize) -> Verdict {
         if let Some(last) = self.newest.get(&entry.series).and_then(|n| self.ring.get((n - self.first) as usize)) {
             let (old, new) = (&last.exemplar, &entry.exemplar);
             if new.t < old.t {
@@ -89,7 +89,7 @@ impl Exemplars {
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &ExemplarEntry> {
         self.ring.iter()
     }
 

@@ -88,9 +88,9 @@ impl Series {
     /// Returns the chunks of one generation, encoding open and out-of-order samples. O(chunks).
     fn chunks_of(&self, window: i32, generation: u32) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();
-        let mine = |c: &Chunk| window_of(c.first_t()) == Some(window);
+        let in_window = |c: &Chunk| window_of(c.first_t()) == Some(window);
         out.extend(
-            self.sealed.iter().filter(|c| c.generation == generation && mine(&c.chunk)).map(|c| c.chunk.clone()),
+            self.sealed.iter().filter(|c| c.generation == generation && in_window(&c.chunk)).map(|c| c.chunk.clone()),
         );
         if self.window == window && self.generation == generation {
             out.extend(self.open_chunk());
@@ -109,8 +109,8 @@ impl Series {
             self.seal();
         }
         if let Some(extra) = &mut self.extra {
-            let is_mine = |b: &super::ooo::OooBuffer| b.window == window && b.generation == generation;
-            if let Some(at) = extra.ooo.iter().position(is_mine) {
+            let in_generation = |b: &super::ooo::OooBuffer| b.window == window && b.generation == generation;
+            if let Some(at) = extra.ooo.iter().position(in_generation) {
                 let buffer = extra.ooo.swap_remove(at);
                 for chunk in buffer.pack() {
                     self.push_sealed(chunk, generation);
@@ -121,15 +121,15 @@ impl Series {
     }
 
     /// Calls `visit` with the window, generation and sample count of each chunk and buffer. For consistency checks.
-    pub(super) fn count_samples(&self, mut tell: impl FnMut(i32, u32, u64)) {
+    pub(super) fn count_samples(&self, mut visit: impl FnMut(i32, u32, u64)) {
         for c in &self.sealed {
-            tell(window_of(c.chunk.first_t()).unwrap_or(i32::MIN), c.generation, c.chunk.len() as u64);
+            visit(window_of(c.chunk.first_t()).unwrap_or(i32::MIN), c.generation, c.chunk.len() as u64);
         }
         if let Some(chunk) = self.open_chunk() {
-            tell(self.window, self.generation, chunk.len() as u64);
+            visit(self.window, self.generation, chunk.len() as u64);
         }
         for buffer in self.extra.iter().flat_map(|e| &e.ooo) {
-            tell(buffer.window, buffer.generation, buffer.pack().iter().map(|c| c.len() as u64).sum());
+            visit(buffer.window, buffer.generation, buffer.pack().iter().map(|c| c.len() as u64).sum());
         }
     }
 }
@@ -177,7 +177,7 @@ impl Head {
         if !self.windows.remove(window, generation) {
             return false;
         }
-        let mut gone = Vec::new();
+        let mut empty_slots = Vec::new();
         for (slot, series) in self.slab.iter_mut() {
             let before = series.heap_bytes();
             series.sealed.retain(|c| c.generation != generation || window_of(c.chunk.first_t()) != Some(window));
@@ -186,23 +186,23 @@ impl Head {
             }
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
-                gone.push(slot);
+                empty_slots.push(slot);
             }
         }
-        self.retire(&gone);
+        self.retire(&empty_slots);
         true
     }
 
     fn retire(&mut self, slots: &[u32]) {
         if !slots.is_empty() {
-            self.places = Arc::default();
+            self.layout_token = Arc::default();
         }
         let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];
         for slot in slots {
             let Some(series) = self.slab.remove(*slot) else { continue };
             self.series_bytes -= series.heap_bytes();
             let idle = self.minute.wrapping_sub(series.seen);
-            self.tenants[series.tenant as usize].activity.end(series.hash, series.seen, idle);
+            self.tenants[series.tenant as usize].activity.retire(series.hash, series.seen, idle);
             self.ids.remove(series.id);
             self.by_labels.remove(series.hash, series.id);
             let (ids, pairs) = &mut per_tenant[series.tenant as usize];
@@ -214,7 +214,7 @@ impl Head {
         for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
             tenant.index.remove_series(ids, pairs);
             tenant.exemplars.retain(|series| !ids.contains(series));
-            tenant.activity.settle();
+            tenant.activity.finish_retiring();
         }
         self.shrink();
     }

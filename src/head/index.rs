@@ -13,14 +13,14 @@ use crate::model::labels::{LabelIter, push_canonical};
 
 /// A label name and the pairs that have it.
 #[derive(Debug)]
-pub(super) struct Name {
+pub(super) struct InternedName {
     pub(super) text: Box<str>,
     pub(super) pairs: Vec<u32>,
 }
 
 /// A label value under its name.
 #[derive(Debug)]
-pub(super) struct Pair {
+pub(super) struct InternedPair {
     pub(super) value: Box<str>,
     pub(super) postings: Postings,
     pub(super) name: u32,
@@ -29,10 +29,10 @@ pub(super) struct Pair {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Index {
-    names: Vec<Name>,
+pub(super) struct InvertedIndex {
+    names: Vec<InternedName>,
     by_name: HashTable<u32>,
-    pairs: Vec<Pair>,
+    pairs: Vec<InternedPair>,
     free: Vec<u32>,
     by_pair: HashTable<u32>,
     /// All series of the tenant.
@@ -54,8 +54,8 @@ fn text_bytes(len: usize) -> usize {
     len.next_multiple_of(if len <= 128 { 16 } else { 64 })
 }
 
-impl Index {
-    pub(super) fn name(&self, name: &str) -> Option<&Name> {
+impl InvertedIndex {
+    pub(super) fn name(&self, name: &str) -> Option<&InternedName> {
         self.name_id(name).map(|id| &self.names[id as usize])
     }
 
@@ -64,21 +64,21 @@ impl Index {
     }
 
     /// Up to `max` names from index `start`, including names that no series uses any more.
-    pub(super) fn names_from(&self, place: usize, most: usize) -> &[Name] {
-        let rest = self.names.get(place..).unwrap_or_default();
-        &rest[..most.min(rest.len())]
+    pub(super) fn names_from(&self, start: usize, max: usize) -> &[InternedName] {
+        let rest = self.names.get(start..).unwrap_or_default();
+        &rest[..max.min(rest.len())]
     }
 
     pub(super) fn name_text(&self, id: u32) -> &str {
         &self.names[id as usize].text
     }
 
-    pub(super) fn pair(&self, id: u32) -> &Pair {
+    pub(super) fn pair(&self, id: u32) -> &InternedPair {
         &self.pairs[id as usize]
     }
 
     /// The pair of a name and a value, if some series has it.
-    pub(super) fn find(&self, name: &str, value: &str) -> Option<&Pair> {
+    pub(super) fn find(&self, name: &str, value: &str) -> Option<&InternedPair> {
         let name = self.name_id(name)?;
         self.find_id(name, value).map(|id| &self.pairs[id as usize])
     }
@@ -133,7 +133,7 @@ impl Index {
             return id;
         }
         let at = self.names[name as usize].pairs.len() as u32;
-        let pair = Pair { value: Box::from(value), postings: Postings::default(), name, at };
+        let pair = InternedPair { value: Box::from(value), postings: Postings::default(), name, at };
         self.bytes += text_bytes(value.len());
         let id = match self.free.pop() {
             Some(id) => {
@@ -157,7 +157,7 @@ impl Index {
 
     fn add_name(&mut self, name: &str) -> u32 {
         let id = self.names.len() as u32;
-        self.names.push(Name { text: Box::from(name), pairs: Vec::new() });
+        self.names.push(InternedName { text: Box::from(name), pairs: Vec::new() });
         self.bytes += text_bytes(name.len());
         let names = &self.names;
         self.by_name.insert_unique(name_hash(name), id, |id| name_hash(&names[*id as usize].text));
@@ -165,12 +165,12 @@ impl Index {
     }
 
     /// Removes series from all postings. `pairs` must contain the ids of all their label pairs.
-    pub(super) fn remove_series(&mut self, gone: &RoaringBitmap, pairs: &RoaringBitmap) {
-        self.bytes -= 2 * self.all.intersection_len(gone) as usize;
-        self.all -= gone;
+    pub(super) fn remove_series(&mut self, removed: &RoaringBitmap, pairs: &RoaringBitmap) {
+        self.bytes -= 2 * self.all.intersection_len(removed) as usize;
+        self.all -= removed;
         for id in pairs {
             let pair = &mut self.pairs[id as usize];
-            self.bytes -= pair.postings.remove_all(gone);
+            self.bytes -= pair.postings.remove_all(removed);
             if pair.postings.is_empty() {
                 self.remove_pair(id);
             }
@@ -201,9 +201,9 @@ impl Index {
         // Each slot takes 4 bytes and one control byte; the capacity is 7/8 of the slots.
         let table = |t: &HashTable<u32>| t.capacity() * 8 / 7 * 5;
         self.bytes
-            + self.pairs.capacity() * size_of::<Pair>()
+            + self.pairs.capacity() * size_of::<InternedPair>()
             + self.free.capacity() * 4
-            + self.names.iter().map(|n| size_of::<Name>() + n.pairs.capacity() * 4).sum::<usize>()
+            + self.names.iter().map(|n| size_of::<InternedName>() + n.pairs.capacity() * 4).sum::<usize>()
             + table(&self.by_name)
             + table(&self.by_pair)
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::append::Verdict;
 use super::core::Head;
-use super::ooo::{OooBuffer, Sample, Value};
+use super::ooo::{OooBuffer, OooSample, OooValue};
 use super::series::Series;
 use super::window::{Windows, window_of};
 use crate::chunk::HistogramEncoder;
@@ -33,20 +33,20 @@ pub(super) struct LateSample {
     slot: u32,
     row: u32,
     verdict: Verdict,
-    sample: Sample,
+    sample: OooSample,
 }
 
 impl LateSample {
     /// The `row`th sample of an entry, for the series in a slot.
-    pub(super) fn new((slot, row): (u32, u32), (t, start): (i64, i64), value: Value) -> Self {
-        Self { slot, row, verdict: Verdict::Accepted, sample: Sample { t, start, value } }
+    pub(super) fn new((slot, row): (u32, u32), (t, start): (i64, i64), value: OooValue) -> Self {
+        Self { slot, row, verdict: Verdict::Accepted, sample: OooSample { t, start, value } }
     }
 }
 
 impl LateSamples {
     /// Whether the deferred samples could bring the head to its window limit.
-    pub(super) fn may_crowd(&self, windows: &Windows) -> bool {
-        !self.unopened.is_empty() && !windows.has_room_for(self.unopened.len())
+    pub(super) fn may_reach_window_limit(&self, windows: &Windows) -> bool {
+        !self.unopened.is_empty() && !windows.has_capacity_for(self.unopened.len())
     }
 
     /// Row and verdict of every deferred sample. Complete after [`Head::apply_late`].
@@ -58,12 +58,12 @@ impl LateSamples {
 impl Head {
     /// Defers a sample to the end of the entry. Near the window limit the verdict depends on sample order, so the
     /// earlier samples are applied first, then this one.
-    pub(super) fn keep_late(&mut self, late: &mut LateSamples, window: i32, sample: LateSample) {
+    pub(super) fn defer_late(&mut self, late: &mut LateSamples, window: i32, sample: LateSample) {
         if late.unopened.last() != Some(&window) && !self.windows.is_open(window) && !late.unopened.contains(&window) {
-            if !self.windows.has_room_for(late.unopened.len()) {
-                self.settle(late);
+            if !self.windows.has_capacity_for(late.unopened.len()) {
+                self.apply_late(late);
                 late.samples.push(sample);
-                return self.settle(late);
+                return self.apply_late(late);
             }
             late.unopened.push(window);
         }
@@ -71,7 +71,7 @@ impl Head {
     }
 
     /// Decides the verdicts of the deferred samples and stores the new ones. Call it after the entry's last sample.
-    pub fn settle(&mut self, late: &mut LateSamples) {
+    pub fn apply_late(&mut self, late: &mut LateSamples) {
         late.samples.sort_by_key(|late| (late.slot, late.sample.t));
         for samples in late.samples.chunk_by_mut(|a, b| a.slot == b.slot) {
             let Some(series) = self.slab.get_mut(samples[0].slot) else {
@@ -79,8 +79,8 @@ impl Head {
                 continue;
             };
             let before = series.heap_bytes();
-            series.find_held(samples, &mut late.columns);
-            series.take_late(samples, &mut self.windows, &mut late.columns);
+            series.mark_stored(samples, &mut late.columns);
+            series.insert_late(samples, &mut self.windows, &mut late.columns);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
         late.verdicts.extend(late.samples.drain(..).map(|late| (late.row, late.verdict)));
@@ -91,25 +91,25 @@ impl Head {
     pub fn out_of_order(&self, id: SeriesId, times: impl Iterator<Item = i64>) -> HashSet<i64> {
         let Some(series) = self.series_by_id(id.0) else { return HashSet::new() };
         let late = times.filter(|t| *t <= series.floats.last_t());
-        let mut samples: Vec<_> = late.map(|t| LateSample::new((0, 0), (t, 0), Value::Float(0.0))).collect();
+        let mut samples: Vec<_> = late.map(|t| LateSample::new((0, 0), (t, 0), OooValue::Float(0.0))).collect();
         samples.sort_by_key(|late| late.sample.t);
         if !samples.is_empty() {
-            series.find_held(&mut samples, &mut Columns::default());
+            series.mark_stored(&mut samples, &mut Columns::default());
         }
         samples.into_iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| late.sample.t).collect()
     }
 
     /// Applies a single deferred sample and returns its verdict.
     #[cold]
-    pub(super) fn settle_one(&mut self, mut late: LateSamples) -> Verdict {
-        self.settle(&mut late);
+    pub(super) fn apply_one_late(&mut self, mut late: LateSamples) -> Verdict {
+        self.apply_late(&mut late);
         late.verdicts.last().map_or(Verdict::UnknownSeries, |(_, verdict)| *verdict)
     }
 }
 
 impl Series {
     /// Marks samples whose timestamp the series already holds as duplicates or conflicts. `samples` must be sorted.
-    fn find_held(&self, samples: &mut [LateSample], columns: &mut Columns) {
+    fn mark_stored(&self, samples: &mut [LateSample], columns: &mut Columns) {
         let newest = samples.last().map_or(i64::MIN, |late| late.sample.t);
         let open_from = self.floats.first_t().filter(|_| !self.floats.is_empty());
         let open_from = open_from.or_else(|| self.histograms().and_then(HistogramEncoder::first_t));
@@ -117,33 +117,33 @@ impl Series {
         for chunk in open.iter().chain(self.sealed.iter().map(|sealed| &sealed.chunk)) {
             let from = samples.partition_point(|late| late.sample.t < chunk.first_t());
             let to = samples.partition_point(|late| late.sample.t <= chunk.last_t());
-            let some = &mut samples[from..to.max(from)];
+            let in_chunk = &mut samples[from..to.max(from)];
             columns.clear();
             // Decoding should not fail: chunks in memory were encoded here or verified on restore.
-            let Some(last) = some.last().map(|late| late.sample.t) else { continue };
+            let Some(last) = in_chunk.last().map(|late| late.sample.t) else { continue };
             if chunk.decode_until(last, columns).is_err() {
                 continue;
             }
-            for late in some {
+            for late in in_chunk {
                 if let Ok(at) = columns.timestamps.binary_search(&late.sample.t) {
                     late.verdict = match columns.histogram(at) {
-                        Some(held) => repeated(&Value::Histogram(Arc::clone(held)), &late.sample.value),
-                        None => repeated(&Value::Float(columns.values[at]), &late.sample.value),
+                        Some(stored) => duplicate_verdict(&OooValue::Histogram(Arc::clone(stored)), &late.sample.value),
+                        None => duplicate_verdict(&OooValue::Float(columns.values[at]), &late.sample.value),
                     };
                 }
             }
         }
         for buffer in self.extra.iter().flat_map(|extra| &extra.ooo) {
             for late in samples.iter_mut() {
-                if let Some(held) = buffer.value_at(late.sample.t) {
-                    late.verdict = repeated(held, &late.sample.value);
+                if let Some(stored) = buffer.value_at(late.sample.t) {
+                    late.verdict = duplicate_verdict(stored, &late.sample.value);
                 }
             }
         }
     }
 
     /// Inserts the samples that the series does not hold yet.
-    fn take_late(&mut self, samples: &mut [LateSample], windows: &mut Windows, columns: &mut Columns) {
+    fn insert_late(&mut self, samples: &mut [LateSample], windows: &mut Windows, columns: &mut Columns) {
         for samples in samples.chunk_by_mut(|a, b| window_of(a.sample.t) == window_of(b.sample.t)) {
             let Some(window) = window_of(samples[0].sample.t) else { continue };
             if samples.iter().all(|late| late.verdict != Verdict::Accepted) {
@@ -151,10 +151,10 @@ impl Series {
             }
             if !windows.admits(window) {
                 let new = samples.iter_mut().filter(|late| late.verdict == Verdict::Accepted);
-                new.for_each(|late| late.verdict = Verdict::NoRoom);
+                new.for_each(|late| late.verdict = Verdict::TooManyWindows);
                 continue;
             }
-            judge_repeated(samples);
+            mark_repeated(samples);
             let generation = windows.open(window);
             let new = || samples.iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| &late.sample);
             new().for_each(|sample| windows.record(window, sample.t, 16));
@@ -163,7 +163,7 @@ impl Series {
             let mut buffer = known.map_or_else(|| OooBuffer::new(window, generation), |at| buffers.swap_remove(at));
             let before = buffer.len();
             buffer.extend(new().cloned());
-            if buffer.is_due(before, || self.packed_between(&buffer)) {
+            if buffer.is_due(before, || self.overlapping_samples(&buffer)) {
                 self.pack_late(buffer, columns);
                 self.drop_idle_extra();
             } else {
@@ -173,10 +173,10 @@ impl Series {
     }
 
     /// Number of samples in the sealed chunks that overlap the buffer.
-    fn packed_between(&self, buffer: &OooBuffer) -> usize {
+    fn overlapping_samples(&self, buffer: &OooBuffer) -> usize {
         let (range, generation) = (buffer.range(), buffer.generation);
-        let between = self.sealed.iter().filter(|sealed| sealed.lies_between(range, generation));
-        between.map(|sealed| sealed.chunk.len()).sum()
+        let overlapping = self.sealed.iter().filter(|sealed| sealed.overlaps(range, generation));
+        overlapping.map(|sealed| sealed.chunk.len()).sum()
     }
 
     /// Re-encodes late samples together with the sealed chunks they overlap. Sealed chunks therefore rarely overlap
@@ -185,7 +185,7 @@ impl Series {
         let (range, generation) = (buffer.range(), buffer.generation);
         self.sealed.retain(|sealed| {
             columns.clear();
-            if !sealed.lies_between(range, generation) || sealed.chunk.decode(columns).is_err() {
+            if !sealed.overlaps(range, generation) || sealed.chunk.decode(columns).is_err() {
                 return true;
             }
             buffer.add(columns);
@@ -197,22 +197,22 @@ impl Series {
 }
 
 /// Marks samples that repeat a timestamp within the entry; the first one wins. `samples` must be sorted.
-fn judge_repeated(samples: &mut [LateSample]) {
+fn mark_repeated(samples: &mut [LateSample]) {
     let mut first = 0;
     for n in 1..samples.len() {
         if samples[n].sample.t != samples[first].sample.t {
             first = n;
         } else if samples[n].verdict == Verdict::Accepted {
-            samples[n].verdict = repeated(&samples[first].sample.value, &samples[n].sample.value);
+            samples[n].verdict = duplicate_verdict(&samples[first].sample.value, &samples[n].sample.value);
         }
     }
 }
 
 /// The verdict for a sample whose timestamp is already stored.
-pub(super) fn repeated(held: &Value, value: &Value) -> Verdict {
-    let same = match (held, value) {
-        (Value::Float(a), Value::Float(b)) => a.to_bits() == b.to_bits(),
-        (Value::Histogram(a), Value::Histogram(b)) => a.is_same_observation(b),
+pub(super) fn duplicate_verdict(stored: &OooValue, value: &OooValue) -> Verdict {
+    let same = match (stored, value) {
+        (OooValue::Float(a), OooValue::Float(b)) => a.to_bits() == b.to_bits(),
+        (OooValue::Histogram(a), OooValue::Histogram(b)) => a.is_same_observation(b),
         _ => false,
     };
     if same { Verdict::Duplicate } else { Verdict::Conflict }

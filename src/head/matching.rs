@@ -9,21 +9,21 @@ use std::convert::Infallible;
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
-use super::index::Index;
+use super::index::InvertedIndex;
 use super::postings::Postings;
-use super::reader::{HeadReader, PIECE, VALUE_WORK};
+use super::reader::{HeadReader, SLICE_WORK, VALUE_WORK};
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
 /// Below this many candidates per label value, scanning the candidates is faster than scanning the values.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
 /// Maximum number of literal values looked up in one slice of a read.
-const LISTED: usize = 256;
+const LITERALS_PER_SLICE: usize = 256;
 
 /// A matcher and the complete list of values it matches.
-type Listed<'m> = (&'m Matcher, Vec<&'m str>);
+type LiteralMatcher<'m> = (&'m Matcher, Vec<&'m str>);
 
-pub(super) fn sure<T>(outcome: Result<T, Infallible>) -> T {
+pub(super) fn infallible<T>(outcome: Result<T, Infallible>) -> T {
     outcome.unwrap_or_else(|never| match never {})
 }
 
@@ -39,13 +39,13 @@ impl HeadReader<'_> {
             match m.literals() {
                 Some(values) if !m.matches_empty() => {
                     listed += values.len();
-                    let lists = if listed <= LISTED { &mut short } else { &mut long };
+                    let lists = if listed <= LITERALS_PER_SLICE { &mut short } else { &mut long };
                     lists.push((m, values));
                 }
                 _ => scans.push(m),
             }
         }
-        let found = self.now().and_then(|(_, tenant)| with_all(&tenant.index, &short));
+        let found = self.current().and_then(|(_, tenant)| with_all(&tenant.index, &short));
         let Some(mut ids) = found else { return RoaringBitmap::new() };
         for (m, values) in long {
             if ids.is_empty() {
@@ -68,15 +68,15 @@ impl HeadReader<'_> {
     fn lacks_metric(&self, matchers: &[Matcher]) -> bool {
         let is_name = |m: &&Matcher| m.op == MatchOp::Equal && *m.name == *METRIC_NAME && !m.value.is_empty();
         let Some(metric) = matchers.iter().find(is_name) else { return false };
-        self.now().is_none_or(|(_, tenant)| tenant.index.find(METRIC_NAME, &metric.value).is_none())
+        self.current().is_none_or(|(_, tenant)| tenant.index.find(METRIC_NAME, &metric.value).is_none())
     }
 
     /// Series that have any value from a long list.
     fn with_any(&mut self, m: &Matcher, values: &[&str]) -> RoaringBitmap {
         let mut ids = RoaringBitmap::new();
-        for some in values.chunks(LISTED) {
-            let Some((_, tenant)) = self.now() else { break };
-            let found = some.iter().filter_map(|value| tenant.index.find(&m.name, value));
+        for batch in values.chunks(LITERALS_PER_SLICE) {
+            let Some((_, tenant)) = self.current() else { break };
+            let found = batch.iter().filter_map(|value| tenant.index.find(&m.name, value));
             found.for_each(|pair| pair.postings.add_to(&mut ids));
             self.pause();
         }
@@ -85,23 +85,23 @@ impl HeadReader<'_> {
 
     /// Filters `ids` by a matcher that has no list of literal values.
     fn scan(&mut self, m: &Matcher, ids: &mut RoaringBitmap) {
-        let is_fulfilled_without = m.matches_empty();
-        let Some((_, tenant)) = self.now() else { return ids.clear() };
-        if m.op == MatchOp::NotEqual && is_fulfilled_without {
+        let matches_absent = m.matches_empty();
+        let Some((_, tenant)) = self.current() else { return ids.clear() };
+        if m.op == MatchOp::NotEqual && matches_absent {
             if let Some(pair) = tenant.index.find(&m.name, &m.value) {
                 pair.postings.remove_from(ids);
             }
             return;
         }
         let Some(name) = tenant.index.name(&m.name) else {
-            if !is_fulfilled_without {
+            if !matches_absent {
                 ids.clear();
             }
             return;
         };
         if ids.len() < SCAN_VALUES_FACTOR * name.pairs.len() as u64 {
-            *ids = self.fulfilling(m, ids);
-        } else if is_fulfilled_without {
+            *ids = self.matched(m, ids);
+        } else if matches_absent {
             *ids -= self.with_values(m, false);
         } else {
             *ids &= self.with_values(m, true);
@@ -109,9 +109,9 @@ impl HeadReader<'_> {
     }
 
     /// Returns the `ids` that match, by scanning the series.
-    fn fulfilling(&mut self, m: &Matcher, ids: &RoaringBitmap) -> RoaringBitmap {
+    fn matched(&mut self, m: &Matcher, ids: &RoaringBitmap) -> RoaringBitmap {
         let mut kept = RoaringBitmap::new();
-        sure(self.each_series(ids, |head, tenant, series| {
+        infallible(self.each_series(ids, |head, tenant, series| {
             let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), &m.name);
             if m.matches(value) {
                 kept.insert(series.id);
@@ -122,22 +122,22 @@ impl HeadReader<'_> {
     }
 
     /// Returns the series whose value matches (or does not, if `matched` is false), by scanning the values.
-    fn with_values(&mut self, m: &Matcher, fulfilling: bool) -> RoaringBitmap {
+    fn with_values(&mut self, m: &Matcher, matched: bool) -> RoaringBitmap {
         // Next index, list length at the start (no candidate has a value added later), series found.
-        type Found = (usize, usize, RoaringBitmap);
-        let (.., found) = sure(self.each_place(Found::default, |tenant, (next, end, found)| {
+        type ValueScan = (usize, usize, RoaringBitmap);
+        let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
             let Some(name) = tenant.index.name(&m.name) else { return Ok(false) };
             if *next == 0 {
                 *end = name.pairs.len();
             }
             let mut work = 0;
-            while work < PIECE {
+            while work < SLICE_WORK {
                 let Some(pair) = name.pairs[..*end].get(*next).map(|id| tenant.index.pair(*id)) else {
                     return Ok(false);
                 };
                 *next += 1;
                 work += VALUE_WORK + pair.value.len();
-                if m.matches(&pair.value) == fulfilling {
+                if m.matches(&pair.value) == matched {
                     pair.postings.add_to(found);
                 }
             }
@@ -148,24 +148,25 @@ impl HeadReader<'_> {
 }
 
 /// Series that have one of the values of each list; `None` if there are none.
-fn with_all(index: &Index, lists: &[Listed<'_>]) -> Option<RoaringBitmap> {
-    let mut wanted = lists.iter().map(|(m, values)| Literals::find(index, m, values)).collect::<Option<Vec<_>>>()?;
-    wanted.sort_by_key(Literals::len);
-    let mut wanted = wanted.into_iter();
-    let mut ids = match wanted.next() {
+fn with_all(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Option<RoaringBitmap> {
+    let mut postings =
+        lists.iter().map(|(m, values)| LiteralPostings::find(index, m, values)).collect::<Option<Vec<_>>>()?;
+    postings.sort_by_key(LiteralPostings::len);
+    let mut postings = postings.into_iter();
+    let mut ids = match postings.next() {
         Some(first) => first.into_bitmap(),
         None => index.all.clone(),
     };
-    wanted.for_each(|w| w.keep_in(&mut ids));
+    postings.for_each(|w| w.intersect_into(&mut ids));
     Some(ids)
 }
 
 /// The postings of the values a matcher names.
-struct Literals<'a>(SmallVec<[&'a Postings; 2]>);
+struct LiteralPostings<'a>(SmallVec<[&'a Postings; 2]>);
 
-impl<'a> Literals<'a> {
+impl<'a> LiteralPostings<'a> {
     /// `None` when no series has any of the values.
-    fn find(index: &'a Index, m: &Matcher, values: &[&str]) -> Option<Self> {
+    fn find(index: &'a InvertedIndex, m: &Matcher, values: &[&str]) -> Option<Self> {
         let found: SmallVec<_> = values.iter().filter_map(|v| index.find(&m.name, v)).map(|p| &p.postings).collect();
         (!found.is_empty()).then_some(Self(found))
     }
@@ -181,9 +182,9 @@ impl<'a> Literals<'a> {
         set
     }
 
-    fn keep_in(self, set: &mut RoaringBitmap) {
+    fn intersect_into(self, set: &mut RoaringBitmap) {
         if let [one] = &self.0[..] {
-            one.keep_in(set);
+            one.intersect_into(set);
         } else {
             *set &= self.into_bitmap();
         }

@@ -10,15 +10,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::core::Head;
-use super::matching::sure;
-use super::reader::{ENTRIES, HeadReader};
+use super::matching::infallible;
+use super::reader::{HeadReader, ITEMS_PER_SLICE};
 use crate::model::{MetadataRow, TenantId};
 
 /// Distinct rows kept per metric.
-const ROWS: usize = 4;
+const MAX_ROWS_PER_METRIC: usize = 4;
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Metadata {
+pub(super) struct MetadataStore {
     rows: BTreeMap<Arc<str>, Vec<MetadataRow>>,
     bytes: usize,
 }
@@ -27,7 +27,7 @@ fn row_bytes(row: &MetadataRow) -> usize {
     size_of::<MetadataRow>() + row.help.len() + row.unit.len() + 32
 }
 
-impl Metadata {
+impl MetadataStore {
     /// Stores a row. Returns `false` if its metric is new and there are already `max` metrics.
     pub(super) fn put(&mut self, row: MetadataRow, max: usize) -> bool {
         if !self.rows.contains_key(&row.metric) {
@@ -40,7 +40,7 @@ impl Metadata {
         if rows.contains(&row) {
             return true;
         }
-        if rows.len() == ROWS {
+        if rows.len() == MAX_ROWS_PER_METRIC {
             self.bytes -= row_bytes(&rows.remove(0));
         }
         self.bytes += row_bytes(&row);
@@ -75,18 +75,18 @@ impl HeadReader<'_> {
         mut each: impl FnMut(&MetadataRow) -> Result<(), E>,
     ) -> Result<(), E> {
         if metric.is_some() {
-            let rows = self.now().zip(metric).map(|((_, tenant), metric)| tenant.metadata.of(metric));
+            let rows = self.current().zip(metric).map(|((_, tenant), metric)| tenant.metadata.of(metric));
             return rows.unwrap_or_default().iter().try_for_each(each);
         }
         let mut last: Option<Arc<str>> = None;
         loop {
-            let Some((_, tenant)) = self.now() else { return Ok(()) };
+            let Some((_, tenant)) = self.current() else { return Ok(()) };
             let (mut end, mut metrics) = (None, 0);
-            for (metric, rows) in tenant.metadata.after(last.as_deref()).take(ENTRIES) {
+            for (metric, rows) in tenant.metadata.after(last.as_deref()).take(ITEMS_PER_SLICE) {
                 rows.iter().try_for_each(&mut each)?;
                 (end, metrics) = (Some(metric), metrics + 1);
             }
-            if metrics < ENTRIES {
+            if metrics < ITEMS_PER_SLICE {
                 return Ok(());
             }
             last = end.cloned();
@@ -103,7 +103,7 @@ impl Head {
             rows.push(row.clone());
             Ok(())
         };
-        sure(HeadReader::new(&mut &*self, tenant).metadata(metric, add));
+        infallible(HeadReader::new(&mut &*self, tenant).metadata(metric, add));
         rows
     }
 }

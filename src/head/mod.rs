@@ -51,11 +51,11 @@ mod window;
 
 pub use append::Verdict;
 pub use cardinality::LabelPairs;
-pub use core::{Head, HeadOptions, Stats, TenantIdx, TenantStats};
+pub use core::{Head, HeadOptions, HeadUsage, TenantIdx, TenantStats};
 pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
-pub use part::{HeadPart, PartReader, Want};
+pub use part::{HeadPart, HeadPartKind, PartReader};
 pub use reader::{HeadReader, SharedHead};
 pub use restore::RestoreError;
 pub use select::HeadSeries;

@@ -8,35 +8,35 @@
 
 use std::sync::Arc;
 
-use super::append::{FULL_BYTES, FULL_SAMPLES};
+use super::append::{MAX_CHUNK_BYTES, MAX_CHUNK_SAMPLES};
 use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 
 /// Packing is considered each time the buffer grows by this many samples.
-const FULL: usize = 96;
+const MIN_PACK_SAMPLES: usize = 96;
 /// From this size on, the buffer is packed regardless of the chunks it overlaps.
-const MOST: usize = 4096;
+const MAX_BUFFERED_SAMPLES: usize = 4096;
 /// The buffer is packed when the sealed chunks it overlaps hold at most this many times its samples.
-const SHARE: usize = 4;
+const PACK_RATIO: usize = 4;
 
 #[derive(Debug, Clone)]
-pub(super) enum Value {
+pub(super) enum OooValue {
     Float(f64),
     Histogram(Arc<Histogram>),
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Sample {
+pub(super) struct OooSample {
     pub(super) t: i64,
     pub(super) start: i64,
-    pub(super) value: Value,
+    pub(super) value: OooValue,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct OooBuffer {
     pub(super) window: i32,
     pub(super) generation: u32,
-    samples: Vec<Sample>,
+    samples: Vec<OooSample>,
     /// Heap bytes of histograms.
     histogram_bytes: usize,
 }
@@ -51,7 +51,7 @@ impl OooBuffer {
     }
 
     /// Adds samples whose timestamps are not in the buffer yet.
-    pub(super) fn extend(&mut self, samples: impl Iterator<Item = Sample>) {
+    pub(super) fn extend(&mut self, samples: impl Iterator<Item = OooSample>) {
         let before = self.samples.len();
         for sample in samples {
             self.push(sample);
@@ -69,8 +69,8 @@ impl OooBuffer {
         each_sample(columns, |sample| self.push(sample));
     }
 
-    fn push(&mut self, sample: Sample) {
-        if let Value::Histogram(histogram) = &sample.value {
+    fn push(&mut self, sample: OooSample) {
+        if let OooValue::Histogram(histogram) = &sample.value {
             self.histogram_bytes += histogram.heap_bytes();
         }
         self.samples.push(sample);
@@ -82,18 +82,19 @@ impl OooBuffer {
 
     /// Whether to pack the buffer now that it has grown from `before` samples. `overlapping` counts the samples in
     /// overlapping sealed chunks, which is slow.
-    pub(super) fn is_due(&self, before: usize, between: impl FnOnce() -> usize) -> bool {
+    pub(super) fn is_due(&self, before: usize, overlapping: impl FnOnce() -> usize) -> bool {
         let now = self.samples.len();
-        now / FULL > before / FULL && (now >= MOST || now * SHARE >= between())
+        now / MIN_PACK_SAMPLES > before / MIN_PACK_SAMPLES
+            && (now >= MAX_BUFFERED_SAMPLES || now * PACK_RATIO >= overlapping())
     }
 
     /// From the first to the last sample.
     pub(super) fn range(&self) -> TimeRange {
-        let time = |sample: Option<&Sample>| sample.map_or(0, |sample| sample.t);
+        let time = |sample: Option<&OooSample>| sample.map_or(0, |sample| sample.t);
         TimeRange::new(time(self.samples.first()), time(self.samples.last()))
     }
 
-    pub(super) fn value_at(&self, t: i64) -> Option<&Value> {
+    pub(super) fn value_at(&self, t: i64) -> Option<&OooValue> {
         let at = self.samples.binary_search_by_key(&t, |sample| sample.t).ok()?;
         Some(&self.samples[at].value)
     }
@@ -105,16 +106,16 @@ impl OooBuffer {
         let (mut histograms, mut histogram_starts) = (HistogramEncoder::default(), StartRuns::default());
         for sample in &self.samples {
             match &sample.value {
-                Value::Float(v) => {
-                    if floats.len() >= FULL_SAMPLES || floats.bytes() >= FULL_BYTES {
+                OooValue::Float(v) => {
+                    if floats.len() >= MAX_CHUNK_SAMPLES || floats.bytes() >= MAX_CHUNK_BYTES {
                         out.extend(floats.finish(Some(&float_starts)));
                         float_starts.clear();
                     }
                     float_starts.push(floats.len(), sample.start);
                     floats.push(sample.t, *v);
                 }
-                Value::Histogram(h) => {
-                    if !histograms.accepts(h) || histograms.bytes() >= 2 * FULL_BYTES {
+                OooValue::Histogram(h) => {
+                    if !histograms.accepts(h) || histograms.bytes() >= 2 * MAX_CHUNK_BYTES {
                         out.extend(histograms.finish(Some(&histogram_starts)));
                         histogram_starts.clear();
                     }
@@ -133,24 +134,24 @@ impl OooBuffer {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        size_of::<Self>() + self.samples.capacity() * size_of::<Sample>() + self.histogram_bytes
+        size_of::<Self>() + self.samples.capacity() * size_of::<OooSample>() + self.histogram_bytes
     }
 }
 
 /// Calls `visit` with each sample of a decoded chunk.
-pub(super) fn each_sample(columns: &Columns, mut tell: impl FnMut(Sample)) {
+pub(super) fn each_sample(columns: &Columns, mut visit: impl FnMut(OooSample)) {
     let mut histograms = columns.histograms.iter().peekable();
     for (i, (t, v)) in columns.timestamps.iter().zip(&columns.values).enumerate() {
         let value = match histograms.next_if(|(at, _)| *at as usize == i) {
-            Some((_, h)) => Value::Histogram(forget_hint(h)),
-            None => Value::Float(*v),
+            Some((_, h)) => OooValue::Histogram(clear_hint(h)),
+            None => OooValue::Float(*v),
         };
-        tell(Sample { t: *t, start: columns.start(i), value });
+        visit(OooSample { t: *t, start: columns.start(i), value });
     }
 }
 
 /// Clears a `NotReset` hint, which is only valid for the sample's position in the chunk it was decoded from.
-fn forget_hint(h: &Arc<Histogram>) -> Arc<Histogram> {
+fn clear_hint(h: &Arc<Histogram>) -> Arc<Histogram> {
     if h.reset_hint != ResetHint::NotReset {
         return Arc::clone(h);
     }

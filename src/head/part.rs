@@ -11,23 +11,25 @@ use std::io::{self, Read};
 
 use roaring::RoaringBitmap;
 
-use super::core::{Head, Tenant};
-use super::exemplars::Entry;
-use super::matching::sure;
-use super::reader::{ENTRIES, HeadReader, SERIES_WORK};
+use super::core::{Head, HeadTenant};
+use super::exemplars::ExemplarEntry;
+use super::matching::infallible;
+use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
 use super::restore::{RestoreError, Restorer, read_section};
 use super::series::Series;
-use super::snapshot::{MAGIC, Section, Tag, push_exemplar, push_identity, push_metadata, push_window, tenant_section};
+use super::snapshot::{
+    MAGIC, SectionTag, SnapshotSection, push_exemplar, push_identity, push_metadata, push_window, tenant_section,
+};
 use crate::chunk::Chunk;
 use crate::chunk::bits::push_varint;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
 /// Size at which a section, or a frame of sections, is full.
-const FULL_BYTES: usize = 128 << 10;
+const FRAME_BYTES: usize = 128 << 10;
 
 /// The read that a part is extracted for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Want<'a> {
+pub enum HeadPartKind<'a> {
     /// [`HeadReader::select`].
     Samples,
     /// [`HeadReader::series_labels`].
@@ -50,26 +52,26 @@ pub enum Want<'a> {
 /// An extract of a head, independent of the live one.
 #[derive(Debug)]
 pub struct HeadPart {
-    sections: Vec<Section>,
+    sections: Vec<SnapshotSection>,
 }
 
 impl HeadPart {
     /// Encodes the part for a [`PartReader`], in frames of less than 256 KiB (unless a single series is larger).
-    pub fn into_pieces(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
+    pub fn into_frames(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
         let mut sections = self.sections.into_iter();
         let mut first = true;
         std::iter::from_fn(move || {
-            let mut piece = Vec::new();
-            while piece.len() < FULL_BYTES {
+            let mut frame = Vec::new();
+            while frame.len() < FRAME_BYTES {
                 let Some(section) = sections.next() else { break };
                 if std::mem::take(&mut first) {
-                    piece.extend_from_slice(&MAGIC);
+                    frame.extend_from_slice(&MAGIC);
                 }
-                if let Err(e) = section.write(&mut piece) {
+                if let Err(e) = section.write(&mut frame) {
                     return Some(Err(e));
                 }
             }
-            (!piece.is_empty()).then_some(Ok(piece))
+            (!frame.is_empty()).then_some(Ok(frame))
         })
     }
 }
@@ -79,78 +81,78 @@ impl HeadReader<'_> {
     /// bytes of each series, exemplar and metadata row, and can abort with an error.
     pub fn part<E>(
         &mut self,
-        want: Want<'_>,
+        kind: HeadPartKind<'_>,
         matchers: &[Matcher],
         range: TimeRange,
         admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<HeadPart, E> {
-        let mut cut = Cut { admit, series: 0, sections: Vec::new(), text: String::new() };
-        self.cut(&mut cut, want, matchers, range)?;
-        let left_out = (want == Want::Counts).then(|| self.chunks());
-        let mut sections = vec![part_section(self.head(), cut.series, want)];
-        if let Some((_, tenant)) = self.now() {
+        let mut extract = HeadPartBuilder { admit, series: 0, sections: Vec::new(), text: String::new() };
+        self.extract(&mut extract, kind, matchers, range)?;
+        let omitted_chunks = (kind == HeadPartKind::Counts).then(|| self.chunks());
+        let mut sections = vec![part_section(self.head(), extract.series, kind)];
+        if let Some((_, tenant)) = self.current() {
             sections.push(tenant_section(tenant));
-            sections.append(&mut cut.sections);
-            if let Some(chunks) = left_out {
-                let mut section = Section::new(Tag::LeftOut);
+            sections.append(&mut extract.sections);
+            if let Some(chunks) = omitted_chunks {
+                let mut section = SnapshotSection::new(SectionTag::OmittedChunks);
                 push_varint(&mut section.fixed, chunks);
                 sections.push(section);
             }
         }
-        sections.push(Section::new(Tag::End));
+        sections.push(SnapshotSection::new(SectionTag::End));
         Ok(HeadPart { sections })
     }
 
-    fn cut<E>(
+    fn extract<E>(
         &mut self,
-        cut: &mut Cut<impl FnMut(usize) -> Result<(), E>>,
-        want: Want<'_>,
+        extract: &mut HeadPartBuilder<impl FnMut(usize) -> Result<(), E>>,
+        kind: HeadPartKind<'_>,
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<(), E> {
-        let ids = match want {
-            Want::Tenant => return Ok(()),
-            Want::Metadata(metric) => return self.metadata(metric, |row| cut.metadata(row)),
-            Want::Exemplars => {
+        let ids = match kind {
+            HeadPartKind::Tenant => return Ok(()),
+            HeadPartKind::Metadata(metric) => return self.metadata(metric, |row| extract.metadata(row)),
+            HeadPartKind::Exemplars => {
                 let ids = self.matching(matchers);
                 // No need to pause: `HeadOptions` limits the number of exemplars.
-                return self.now().map_or(Ok(()), |(head, tenant)| cut.exemplars(head, tenant, &ids, range));
+                return self.current().map_or(Ok(()), |(head, tenant)| extract.exemplars(head, tenant, &ids, range));
             }
-            Want::Samples => {
+            HeadPartKind::Samples => {
                 let ids = self.matching(matchers);
                 return self.each_series(&ids, |head, tenant, series| {
                     let chunks = series.chunks_in(range);
                     if !chunks.is_empty() {
-                        cut.series(head, tenant, series, &chunks)?;
+                        extract.series(head, tenant, series, &chunks)?;
                     }
                     Ok(SERIES_WORK)
                 });
             }
-            Want::Counts => self.matching(matchers),
-            Want::Labels => self.matching_in(matchers, range),
-            Want::Names => {
+            HeadPartKind::Counts => self.matching(matchers),
+            HeadPartKind::Labels => self.matching_in(matchers, range),
+            HeadPartKind::Names => {
                 let ids = self.matching_in(matchers, range);
                 self.with_all_names(&ids)
             }
-            Want::Values(name) => {
+            HeadPartKind::Values(name) => {
                 let ids = self.matching_in(matchers, range);
                 self.with_all_values(&ids, name)
             }
         };
-        self.each_series(&ids, |head, tenant, series| cut.series(head, tenant, series, &[]).map(|()| SERIES_WORK))
+        self.each_series(&ids, |head, tenant, series| extract.series(head, tenant, series, &[]).map(|()| SERIES_WORK))
     }
 
     /// A subset of `ids` that covers all their label names.
     fn with_all_names(&mut self, ids: &RoaringBitmap) -> RoaringBitmap {
         // Index of the name, index of its next value, series found.
-        type Found = (usize, usize, RoaringBitmap);
-        let (.., found) = sure(self.each_place(Found::default, |tenant, (name_at, next, found)| {
+        type NameScan = (usize, usize, RoaringBitmap);
+        let (.., found) = infallible(self.scan_index(NameScan::default, |tenant, (name_at, next, found)| {
             let [name] = tenant.index.names_from(*name_at, 1) else { return Ok(false) };
-            let some = &name.pairs[*next..name.pairs.len().min(*next + ENTRIES)];
-            let first = some.iter().find_map(|pair| tenant.index.pair(*pair).postings.first_in(ids));
+            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
+            let first = batch.iter().find_map(|pair| tenant.index.pair(*pair).postings.first_in(ids));
             found.extend(first);
-            *next += some.len();
-            if first.is_some() || some.len() < ENTRIES {
+            *next += batch.len();
+            if first.is_some() || batch.len() < ITEMS_PER_SLICE {
                 (*name_at, *next) = (*name_at + 1, 0);
             }
             Ok(true)
@@ -160,22 +162,22 @@ impl HeadReader<'_> {
 
     /// A subset of `ids` that covers all their values of one label.
     fn with_all_values(&mut self, ids: &RoaringBitmap, name: &str) -> RoaringBitmap {
-        let (_, found) = sure(self.each_place(<(usize, RoaringBitmap)>::default, |tenant, (next, found)| {
+        let (_, found) = infallible(self.scan_index(<(usize, RoaringBitmap)>::default, |tenant, (next, found)| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let some = &name.pairs[*next..name.pairs.len().min(*next + ENTRIES)];
-            found.extend(some.iter().filter_map(|pair| tenant.index.pair(*pair).postings.first_in(ids)));
-            *next += some.len();
-            Ok(some.len() == ENTRIES)
+            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
+            found.extend(batch.iter().filter_map(|pair| tenant.index.pair(*pair).postings.first_in(ids)));
+            *next += batch.len();
+            Ok(batch.len() == ITEMS_PER_SLICE)
         }));
         found
     }
 }
 
 /// The first section.
-fn part_section(head: &Head, series: u32, want: Want<'_>) -> Section {
+fn part_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
     // A part is already filtered by range. Without windows, readers do not filter it again.
-    let windows = if want == Want::Counts { head.windows.list() } else { &[] };
-    let mut section = Section::new(Tag::Head);
+    let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
+    let mut section = SnapshotSection::new(SectionTag::Head);
     let out = &mut section.fixed;
     push_varint(out, u64::from(series) + 1);
     push_varint(out, head.options.exemplars as u64);
@@ -186,35 +188,35 @@ fn part_section(head: &Head, series: u32, want: Want<'_>) -> Section {
     section
 }
 
-struct Cut<A> {
+struct HeadPartBuilder<A> {
     admit: A,
     /// Number of series added so far.
     series: u32,
-    sections: Vec<Section>,
+    sections: Vec<SnapshotSection>,
     /// Scratch buffer for the labels of the current series.
     text: String,
 }
 
-impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
+impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
     /// Returns the section for the next item, starting a new one if necessary.
-    fn open(&mut self, tag: Tag) -> &mut Section {
-        if self.sections.last().is_none_or(|last| last.tag() != tag || last.len() >= FULL_BYTES) {
-            self.sections.push(Section::list(tag));
+    fn open(&mut self, tag: SectionTag) -> &mut SnapshotSection {
+        if self.sections.last().is_none_or(|last| last.tag() != tag || last.len() >= FRAME_BYTES) {
+            self.sections.push(SnapshotSection::list(tag));
         }
         let last = self.sections.len() - 1;
         &mut self.sections[last]
     }
 
     /// Adds a series with its selected chunks, in order and all as sealed chunks.
-    fn series(&mut self, head: &Head, tenant: &Tenant, series: &Series, chunks: &[Chunk]) -> Result<(), E> {
+    fn series(&mut self, head: &Head, tenant: &HeadTenant, series: &Series, chunks: &[Chunk]) -> Result<(), E> {
         let mut text = std::mem::take(&mut self.text);
         text.clear();
         tenant.index.write_canonical(head.labels.get(series.labels_at, series.label_count), &mut text);
-        let held: usize = chunks.iter().map(|c| c.heap_bytes() + size_of::<(u32, Chunk)>()).sum();
-        (self.admit)(text.len() + held)?;
+        let chunk_bytes: usize = chunks.iter().map(|c| c.heap_bytes() + size_of::<(u32, Chunk)>()).sum();
+        (self.admit)(text.len() + chunk_bytes)?;
         self.series += 1;
         let id = self.series;
-        let section = self.open(Tag::Series);
+        let section = self.open(SectionTag::Series);
         push_identity(section, (id, 0), series, &text);
         push_varint(&mut section.fixed, chunks.len() as u64);
         for chunk in chunks {
@@ -227,10 +229,10 @@ impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
         Ok(())
     }
 
-    fn exemplars(&mut self, head: &Head, tenant: &Tenant, ids: &RoaringBitmap, range: TimeRange) -> Result<(), E> {
-        let wanted = |e: &&Entry| range.contains(e.exemplar.t) && ids.contains(e.series);
+    fn exemplars(&mut self, head: &Head, tenant: &HeadTenant, ids: &RoaringBitmap, range: TimeRange) -> Result<(), E> {
+        let is_selected = |e: &&ExemplarEntry| range.contains(e.exemplar.t) && ids.contains(e.series);
         let mut numbers = BTreeMap::new();
-        for e in tenant.exemplars.iter().filter(wanted) {
+        for e in tenant.exemplars.iter().filter(is_selected) {
             numbers.insert(e.series, 0);
         }
         for (id, number) in &mut numbers {
@@ -238,17 +240,17 @@ impl<A: FnMut(usize) -> Result<(), E>, E> Cut<A> {
             self.series(head, tenant, series, &[])?;
             *number = self.series;
         }
-        for e in tenant.exemplars.iter().filter(wanted) {
-            (self.admit)(size_of::<Entry>() + e.exemplar.labels.heap_bytes())?;
+        for e in tenant.exemplars.iter().filter(is_selected) {
+            (self.admit)(size_of::<ExemplarEntry>() + e.exemplar.labels.heap_bytes())?;
             let number = numbers.get(&e.series).copied().unwrap_or(0);
-            push_exemplar(self.open(Tag::Exemplars), number, e);
+            push_exemplar(self.open(SectionTag::Exemplars), number, e);
         }
         Ok(())
     }
 
     fn metadata(&mut self, row: &MetadataRow) -> Result<(), E> {
         (self.admit)(row.metric.len() + row.help.len() + row.unit.len())?;
-        push_metadata(self.open(Tag::Metadata), row);
+        push_metadata(self.open(SectionTag::Metadata), row);
         Ok(())
     }
 }
@@ -271,21 +273,21 @@ impl Default for PartReader {
 
 impl PartReader {
     /// Decodes the next frame. Never panics on malformed input; memory use is bounded by the input length.
-    pub fn read(&mut self, piece: &[u8]) -> Result<(), RestoreError> {
-        let mut piece = piece;
+    pub fn read(&mut self, frame: &[u8]) -> Result<(), RestoreError> {
+        let mut frame = frame;
         if self.sections == 0 {
             let mut magic = [0u8; 8];
-            piece.read_exact(&mut magic).map_err(|source| RestoreError::Io { section: 0, source })?;
+            frame.read_exact(&mut magic).map_err(|source| RestoreError::Io { section: 0, source })?;
             if magic != MAGIC {
                 return Err(RestoreError::Magic(magic));
             }
         }
-        while !piece.is_empty() {
+        while !frame.is_empty() {
             let section = self.sections;
             if self.ended {
                 return Err(RestoreError::Malformed { section, what: "data after the end section" });
             }
-            let tag = read_section(&mut piece, section, &mut self.buf)?;
+            let tag = read_section(&mut frame, section, &mut self.buf)?;
             self.ended = self.restorer.section(section, tag, &self.buf)?;
             self.sections += 1;
         }

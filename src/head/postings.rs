@@ -47,12 +47,12 @@ impl Postings {
     }
 
     /// Removes ids and returns the heap bytes freed, estimated as in [`Postings::push`].
-    pub(super) fn remove_all(&mut self, gone: &RoaringBitmap) -> usize {
+    pub(super) fn remove_all(&mut self, removed: &RoaringBitmap) -> usize {
         match self {
             Self::Inline { len, ids } => {
                 let mut kept = 0;
                 for i in 0..usize::from(*len) {
-                    if !gone.contains(ids[i]) {
+                    if !removed.contains(ids[i]) {
                         ids[kept] = ids[i];
                         kept += 1;
                     }
@@ -62,7 +62,7 @@ impl Postings {
             }
             Self::Bitmap(bitmap) => {
                 let before = bitmap.len() as usize;
-                **bitmap -= gone;
+                **bitmap -= removed;
                 let after = bitmap.len() as usize;
                 if after > INLINE {
                     return 2 * (before - after);
@@ -111,7 +111,7 @@ impl Postings {
     }
 
     /// `set ∩= self`
-    pub(super) fn keep_in(&self, set: &mut RoaringBitmap) {
+    pub(super) fn intersect_into(&self, set: &mut RoaringBitmap) {
         match self {
             Self::Inline { .. } => *set = self.inline().iter().copied().filter(|id| set.contains(*id)).collect(),
             Self::Bitmap(bitmap) => *set &= &**bitmap,
@@ -153,7 +153,7 @@ impl Postings {
     }
 
     /// Whether some id is in `set`.
-    pub(super) fn meets(&self, set: &RoaringBitmap) -> bool {
+    pub(super) fn intersects(&self, set: &RoaringBitmap) -> bool {
         match self {
             Self::Inline { .. } => self.inline().iter().any(|id| set.contains(*id)),
             Self::Bitmap(bitmap) => !bitmap.is_disjoint(set),

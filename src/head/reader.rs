@@ -18,18 +18,18 @@ use std::sync::Arc;
 
 use roaring::RoaringBitmap;
 
-use super::core::{Head, Tenant};
+use super::core::{Head, HeadTenant};
 use super::series::Series;
 use crate::model::TenantId;
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
-pub(super) const PIECE: usize = 4096;
+pub(super) const SLICE_WORK: usize = 4096;
 
 /// Cost of copying one series out of the head.
 pub(super) const SERIES_WORK: usize = 32;
 
 /// List items per slice. A slice with fewer items is the last, so a scan ends even if the list keeps growing.
-pub(super) const ENTRIES: usize = PIECE / SERIES_WORK;
+pub(super) const ITEMS_PER_SLICE: usize = SLICE_WORK / SERIES_WORK;
 
 /// Cost of examining a label value, in addition to its bytes.
 pub(super) const VALUE_WORK: usize = 4;
@@ -58,7 +58,7 @@ pub struct HeadReader<'a> {
 }
 
 /// The positions of label names and values changed during a read.
-pub(super) struct Moved;
+pub(super) struct LayoutChanged;
 
 impl<'a> HeadReader<'a> {
     pub fn new(shared: &'a mut dyn SharedHead, tenant: &'a TenantId) -> Self {
@@ -70,7 +70,7 @@ impl<'a> HeadReader<'a> {
     }
 
     /// The current state of head and tenant; `None` if the tenant was never written to.
-    pub(super) fn now(&self) -> Option<(&Head, &Tenant)> {
+    pub(super) fn current(&self) -> Option<(&Head, &HeadTenant)> {
         let head = self.shared.head();
         head.tenant(self.tenant).map(|n| (head, &head.tenants[n.0 as usize]))
     }
@@ -84,13 +84,13 @@ impl<'a> HeadReader<'a> {
     pub(super) fn each_series<E>(
         &mut self,
         ids: &RoaringBitmap,
-        mut each: impl FnMut(&Head, &Tenant, &Series) -> Result<usize, E>,
+        mut each: impl FnMut(&Head, &HeadTenant, &Series) -> Result<usize, E>,
     ) -> Result<(), E> {
         let mut ids = ids.iter();
         loop {
-            let Some((head, tenant)) = self.now() else { return Ok(()) };
+            let Some((head, tenant)) = self.current() else { return Ok(()) };
             let mut work = 0;
-            while work < PIECE {
+            while work < SLICE_WORK {
                 let Some(id) = ids.next() else { return Ok(()) };
                 work += match head.series_by_id(id) {
                     Some(series) => each(head, tenant, series)?,
@@ -103,18 +103,18 @@ impl<'a> HeadReader<'a> {
 
     /// Scans lists of the tenant's index. `step` does one slice of work, resuming from its state, and returns whether
     /// more remains. If list positions change, the scan restarts with a new state from `init`.
-    pub(super) fn each_place<T, E>(
+    pub(super) fn scan_index<T, E>(
         &mut self,
-        nothing: impl Fn() -> T,
-        mut piece: impl FnMut(&Tenant, &mut T) -> Result<bool, E>,
+        init: impl Fn() -> T,
+        mut step: impl FnMut(&HeadTenant, &mut T) -> Result<bool, E>,
     ) -> Result<T, E> {
-        let (mut places, mut found) = (Arc::clone(&self.head().places), nothing());
+        let (mut layout_token, mut found) = (Arc::clone(&self.head().layout_token), init());
         loop {
-            let Some((head, tenant)) = self.now() else { return Ok(found) };
-            if !Arc::ptr_eq(&places, &head.places) {
-                (places, found) = (Arc::clone(&head.places), nothing());
+            let Some((head, tenant)) = self.current() else { return Ok(found) };
+            if !Arc::ptr_eq(&layout_token, &head.layout_token) {
+                (layout_token, found) = (Arc::clone(&head.layout_token), init());
             }
-            if !piece(tenant, &mut found)? {
+            if !step(tenant, &mut found)? {
                 return Ok(found);
             }
             self.pause();
@@ -127,26 +127,26 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::head::{HeadOptions, PartReader, Want};
+    use crate::head::{HeadOptions, HeadPartKind, PartReader};
     use crate::model::labels::series_hash;
     use crate::model::time::WINDOW_MS;
     use crate::model::{Labels, MatchOp, Matcher, TimeRange};
 
     /// A head that is modified whenever a read pauses.
-    struct Busy<F> {
+    struct BusyHead<F> {
         head: Head,
         pauses: usize,
-        happens: F,
+        on_pause: F,
     }
 
-    impl<F: FnMut(&mut Head, usize)> SharedHead for Busy<F> {
+    impl<F: FnMut(&mut Head, usize)> SharedHead for BusyHead<F> {
         fn head(&self) -> &Head {
             &self.head
         }
 
         fn pause(&mut self) {
             self.pauses += 1;
-            (self.happens)(&mut self.head, self.pauses);
+            (self.on_pause)(&mut self.head, self.pauses);
         }
     }
 
@@ -183,26 +183,26 @@ mod tests {
     }
 
     #[test]
-    fn writers_go_first_between_short_pieces() {
+    fn reads_yield_to_writers_between_slices() {
         let tenant = TenantId::anonymous();
         for matchers in matchers() {
-            let mut busy = Busy { head: filled(600), pauses: 0, happens: |_: &mut Head, _| {} };
+            let mut busy = BusyHead { head: filled(600), pauses: 0, on_pause: |_: &mut Head, _| {} };
             assert_eq!(HeadReader::new(&mut busy, &tenant).select(&matchers, TimeRange::all()).len(), 600);
-            let copying = 600 * SERIES_WORK / PIECE;
+            let copying = 600 * SERIES_WORK / SLICE_WORK;
             let listed = matchers[0].literals().is_some();
-            let matching = if listed { 2 } else { 600 * 200 / PIECE };
+            let matching = if listed { 2 } else { 600 * 200 / SLICE_WORK };
             assert!(busy.pauses >= copying + matching, "{} pauses for {matchers:?}", busy.pauses);
         }
     }
 
     #[test]
-    fn what_stays_is_found_once_while_series_come_and_go() {
+    fn surviving_series_are_found_once_despite_churn() {
         let (tenant, all) = (TenantId::anonymous(), TimeRange::all());
         // A flush retires half of the series, which moves the others in all lists. New series reuse the positions.
-        let busy = |at: usize| Busy {
+        let busy = |at: usize| BusyHead {
             head: filled(600),
             pauses: 0,
-            happens: move |head: &mut Head, pauses| {
+            on_pause: move |head: &mut Head, pauses| {
                 if pauses == at {
                     assert!(head.mark_flushed(0, 0));
                 }
@@ -210,22 +210,22 @@ mod tests {
             },
         };
         let stays: BTreeSet<String> = (0..600).step_by(2).map(value).collect();
-        let check = |found: Vec<String>, once: bool, what: &str| {
+        let check = |found: Vec<String>, once: bool, case: &str| {
             let set: BTreeSet<String> = found.iter().cloned().collect();
-            assert!(set.is_superset(&stays), "{what}");
-            assert!(set.iter().all(|value| **value < *"10000"), "{what}: a series that came later");
-            assert!(!once || set.len() == found.len(), "{what}: twice");
+            assert!(set.is_superset(&stays), "{case}");
+            assert!(set.iter().all(|value| **value < *"10000"), "{case}: a series that came later");
+            assert!(!once || set.len() == found.len(), "{case}: twice");
         };
         for at in [1, 2, 5, 12, 24, 31, 33] {
             for matchers in matchers() {
-                let what = format!("{matchers:?} with a flush at pause {at}");
+                let case = format!("{matchers:?} with a flush at pause {at}");
                 let mut head = busy(at);
                 let series = HeadReader::new(&mut head, &tenant).select(&matchers, all);
-                check(series.iter().map(|s| s.labels.get("v").to_owned()).collect(), true, &what);
-                let part =
-                    HeadReader::new(&mut busy(at), &tenant).part(Want::Labels, &matchers, all, |_| Ok::<_, ()>(()));
+                check(series.iter().map(|s| s.labels.get("v").to_owned()).collect(), true, &case);
+                let part = HeadReader::new(&mut busy(at), &tenant)
+                    .part(HeadPartKind::Labels, &matchers, all, |_| Ok::<_, ()>(()));
                 let mut reader = PartReader::default();
-                part.unwrap().into_pieces().for_each(|piece| reader.read(&piece.unwrap()).unwrap());
+                part.unwrap().into_frames().for_each(|step| reader.read(&step.unwrap()).unwrap());
                 let mut found = Vec::new();
                 let each = |labels: Labels| {
                     found.push(labels.get("v").to_owned());
@@ -233,7 +233,7 @@ mod tests {
                 };
                 let part = reader.finish().unwrap();
                 HeadReader::new(&mut &part, &tenant).series_labels(&[], all, each).unwrap();
-                check(found, true, &what);
+                check(found, true, &case);
             }
             let mut values = Vec::new();
             let each = |value: &str| {

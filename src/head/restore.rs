@@ -10,10 +10,10 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use super::core::{Head, HeadOptions, TenantIdx};
-use super::exemplars::Entry;
-use super::ooo::{OooBuffer, Sample, Value, each_sample};
+use super::exemplars::ExemplarEntry;
+use super::ooo::{OooBuffer, OooSample, OooValue, each_sample};
 use super::series::Series;
-use super::snapshot::{MAGIC, Tag};
+use super::snapshot::{MAGIC, SectionTag};
 use super::window::{WindowInfo, WindowState, Windows, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
 use crate::chunk::{self, Chunk};
@@ -69,44 +69,44 @@ impl HasKind for RestoreError {
 }
 
 /// An error inside a section, before the section index is attached.
-enum Fault {
+enum SectionError {
     Chunk(chunk::Error),
     Malformed(&'static str),
 }
 
-impl From<chunk::Error> for Fault {
+impl From<chunk::Error> for SectionError {
     fn from(e: chunk::Error) -> Self {
         Self::Chunk(e)
     }
 }
 
-fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], Fault> {
-    let (part, rest) = data.split_at_checked(len).ok_or(Fault::Malformed("unexpected end of data"))?;
+fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], SectionError> {
+    let (part, rest) = data.split_at_checked(len).ok_or(SectionError::Malformed("unexpected end of data"))?;
     *data = rest;
     Ok(part)
 }
 
-fn take_u8(data: &mut &[u8]) -> Result<u8, Fault> {
+fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
     Ok(take(data, 1)?[0])
 }
 
-fn take_u64(data: &mut &[u8]) -> Result<u64, Fault> {
-    let (part, rest) = data.split_first_chunk::<8>().ok_or(Fault::Malformed("unexpected end of data"))?;
+fn take_u64(data: &mut &[u8]) -> Result<u64, SectionError> {
+    let (part, rest) = data.split_first_chunk::<8>().ok_or(SectionError::Malformed("unexpected end of data"))?;
     *data = rest;
     Ok(u64::from_le_bytes(*part))
 }
 
-fn take_u32(data: &mut &[u8]) -> Result<u32, Fault> {
-    u32::try_from(take_varint(data)?).map_err(|_| Fault::Malformed("a number is larger than 32 bits"))
+fn take_u32(data: &mut &[u8]) -> Result<u32, SectionError> {
+    u32::try_from(take_varint(data)?).map_err(|_| SectionError::Malformed("a number is larger than 32 bits"))
 }
 
-fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, Fault> {
+fn take_text<'a>(data: &mut &'a [u8]) -> Result<&'a str, SectionError> {
     let len = take_u32(data)? as usize;
-    std::str::from_utf8(take(data, len)?).map_err(|_| Fault::Malformed("a string is not valid UTF-8"))
+    std::str::from_utf8(take(data, len)?).map_err(|_| SectionError::Malformed("a string is not valid UTF-8"))
 }
 
-fn take_window(data: &mut &[u8]) -> Result<i32, Fault> {
-    window_of(take_zigzag(data)?).ok_or(Fault::Malformed("a window is out of range"))
+fn take_window(data: &mut &[u8]) -> Result<i32, SectionError> {
+    window_of(take_zigzag(data)?).ok_or(SectionError::Malformed("a window is out of range"))
 }
 
 impl Head {
@@ -157,7 +157,7 @@ pub(super) fn read_section(from: &mut dyn Read, section: usize, buf: &mut Vec<u8
 pub(super) struct Restorer {
     pub(super) head: Head,
     /// Buffered until all series are restored.
-    exemplars: Vec<(usize, Entry)>,
+    exemplars: Vec<(usize, ExemplarEntry)>,
     /// Whether the input is a head part: one tenant, series numbered from 1 without gaps, some samples omitted.
     part: bool,
 }
@@ -169,35 +169,35 @@ impl Restorer {
 
     /// Applies one section. Returns `true` for the end section.
     pub(super) fn section(&mut self, number: usize, tag: u8, data: &[u8]) -> Result<bool, RestoreError> {
-        self.take_section(number, tag, data).map_err(|fault| match fault {
-            Fault::Chunk(source) => RestoreError::Chunk { section: number, source },
-            Fault::Malformed(what) => RestoreError::Malformed { section: number, what },
+        self.apply_section(number, tag, data).map_err(|fault| match fault {
+            SectionError::Chunk(source) => RestoreError::Chunk { section: number, source },
+            SectionError::Malformed(what) => RestoreError::Malformed { section: number, what },
         })
     }
 
-    fn take_section(&mut self, number: usize, tag: u8, mut data: &[u8]) -> Result<bool, Fault> {
+    fn apply_section(&mut self, number: usize, tag: u8, mut data: &[u8]) -> Result<bool, SectionError> {
         let data = &mut data;
-        if (number == 0) != (tag == Tag::Head as u8) {
-            return Err(Fault::Malformed("the head section must be the first"));
+        if (number == 0) != (tag == SectionTag::Head as u8) {
+            return Err(SectionError::Malformed("the head section must be the first"));
         }
         match tag {
-            t if t == Tag::Head as u8 => self.head_section(data)?,
-            t if t == Tag::Tenant as u8 => self.tenant_section(data)?,
-            t if t == Tag::Series as u8 => {
+            t if t == SectionTag::Head as u8 => self.head_section(data)?,
+            t if t == SectionTag::Tenant as u8 => self.tenant_section(data)?,
+            t if t == SectionTag::Series as u8 => {
                 for _ in 0..take_varint(data)? {
                     self.series(data)?;
                 }
             }
-            t if t == Tag::Exemplars as u8 => self.exemplar_section(data)?,
-            t if t == Tag::Metadata as u8 => self.metadata_section(data)?,
-            t if t == Tag::LeftOut as u8 && self.part => self.left_out_section(data)?,
-            t if t == Tag::End as u8 => self.finish()?,
-            _ => return Err(Fault::Malformed("unknown section tag")),
+            t if t == SectionTag::Exemplars as u8 => self.exemplar_section(data)?,
+            t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
+            t if t == SectionTag::OmittedChunks as u8 && self.part => self.omitted_chunks_section(data)?,
+            t if t == SectionTag::End as u8 => self.finish()?,
+            _ => return Err(SectionError::Malformed("unknown section tag")),
         }
-        if data.is_empty() { Ok(tag == Tag::End as u8) } else { Err(Fault::Malformed("trailing bytes")) }
+        if data.is_empty() { Ok(tag == SectionTag::End as u8) } else { Err(SectionError::Malformed("trailing bytes")) }
     }
 
-    fn head_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
+    fn head_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         self.head.next_id = take_u32(data)?;
         self.head.options =
             HeadOptions { exemplars: take_varint(data)? as usize, metadata_metrics: take_varint(data)? as usize };
@@ -213,32 +213,32 @@ impl Restorer {
         Ok(())
     }
 
-    fn tenant_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
-        let id = TenantId::new(take_text(data)?).map_err(|_| Fault::Malformed("a tenant id is not valid"))?;
+    fn tenant_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
+        let id = TenantId::new(take_text(data)?).map_err(|_| SectionError::Malformed("a tenant id is not valid"))?;
         if self.head.tenant(&id).is_some() || self.part && !self.head.tenants.is_empty() {
-            return Err(Fault::Malformed("duplicate tenant, or several tenants in a head part"));
+            return Err(SectionError::Malformed("duplicate tenant, or several tenants in a head part"));
         }
         let n = self.head.tenant_or_create(&id);
         self.head.tenants[n.0 as usize].newest = take_zigzag(data)?;
         Ok(())
     }
 
-    fn series(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
+    fn series(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         let (id, tenant, hash) = (take_u32(data)?, take_u32(data)?, take_u64(data)?);
         let canonical = take_text(data)?;
         if id >= self.head.next_id || self.head.series_exists(crate::model::SeriesId(id)) {
-            return Err(Fault::Malformed("a series id is out of order"));
+            return Err(SectionError::Malformed("a series id is out of order"));
         }
         // Sparse ids would let a small input allocate large tables.
         if self.part && id as usize != self.head.series + 1 {
-            return Err(Fault::Malformed("series ids in a head part are not consecutive"));
+            return Err(SectionError::Malformed("series ids in a head part are not consecutive"));
         }
         let known = self.head.tenants.get(tenant as usize).is_some();
         if !known || LabelIter::over(canonical).count() > usize::from(u16::MAX) {
-            return Err(Fault::Malformed("a series has an unknown tenant or too many labels"));
+            return Err(SectionError::Malformed("a series has an unknown tenant or too many labels"));
         }
         if Labels::from_canonical(canonical).is_none() {
-            return Err(Fault::Malformed("a label set is not canonical"));
+            return Err(SectionError::Malformed("a label set is not canonical"));
         }
         let newest = self.head.tenants[tenant as usize].newest;
         let slot = self.head.insert_series(id, TenantIdx(tenant), hash, canonical);
@@ -254,7 +254,7 @@ impl Restorer {
         match take_u8(data)? {
             0 => {}
             1 => restore_open(series, data)?,
-            _ => return Err(Fault::Malformed("an open-chunk flag is neither 0 nor 1")),
+            _ => return Err(SectionError::Malformed("an open-chunk flag is neither 0 nor 1")),
         }
         for _ in 0..take_varint(data)? {
             let mut buffer = OooBuffer::new(take_window(data)?, take_u32(data)?);
@@ -271,24 +271,24 @@ impl Restorer {
         Ok(())
     }
 
-    fn exemplar_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
+    fn exemplar_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         let Some(tenant) = self.head.tenants.len().checked_sub(1) else {
-            return Err(Fault::Malformed("exemplars come before their tenant"));
+            return Err(SectionError::Malformed("exemplars come before their tenant"));
         };
         for _ in 0..take_varint(data)? {
             let (series, generation, t) = (take_u32(data)?, take_u32(data)?, take_zigzag(data)?);
             let value = f64::from_bits(take_u64(data)?);
-            let labels =
-                Labels::from_canonical(take_text(data)?).ok_or(Fault::Malformed("a label set is not canonical"))?;
+            let labels = Labels::from_canonical(take_text(data)?)
+                .ok_or(SectionError::Malformed("a label set is not canonical"))?;
             let exemplar = Exemplar { labels, value, t };
-            self.exemplars.push((tenant, Entry { series, generation, exemplar }));
+            self.exemplars.push((tenant, ExemplarEntry { series, generation, exemplar }));
         }
         Ok(())
     }
 
-    fn metadata_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
+    fn metadata_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         let Some(tenant) = self.head.tenants.last_mut() else {
-            return Err(Fault::Malformed("metadata comes before its tenant"));
+            return Err(SectionError::Malformed("metadata comes before its tenant"));
         };
         let mut last: Option<Arc<str>> = None;
         for _ in 0..take_varint(data)? {
@@ -302,56 +302,56 @@ impl Restorer {
         Ok(())
     }
 
-    fn left_out_section(&mut self, data: &mut &[u8]) -> Result<(), Fault> {
+    fn omitted_chunks_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         let Some(tenant) = self.head.tenants.last_mut() else {
-            return Err(Fault::Malformed("the count of omitted chunks comes before its tenant"));
+            return Err(SectionError::Malformed("the count of omitted chunks comes before its tenant"));
         };
-        tenant.left_out = take_varint(data)?;
+        tenant.omitted_chunks = take_varint(data)?;
         Ok(())
     }
 
-    fn finish(&mut self) -> Result<(), Fault> {
+    fn finish(&mut self) -> Result<(), SectionError> {
         for (tenant, entry) in self.exemplars.drain(..) {
             self.head.tenants[tenant].exemplars.push(entry, usize::MAX);
         }
-        if self.part || self.head.windows_are_sound() {
+        if self.part || self.head.windows_are_consistent() {
             Ok(())
         } else {
-            Err(Fault::Malformed("the window list does not match the stored samples"))
+            Err(SectionError::Malformed("the window list does not match the stored samples"))
         }
     }
 }
 
-fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, Fault> {
+fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, SectionError> {
     let start = super::window::start_of(take_window(data)?);
     let generation = take_u32(data)?;
     let state = match take_u8(data)? {
         0 => WindowState::Open,
         1 => WindowState::Closed,
-        _ => return Err(Fault::Malformed("a window state is unknown")),
+        _ => return Err(SectionError::Malformed("a window state is unknown")),
     };
     let (min_t, max_t) = (take_zigzag(data)?, take_zigzag(data)?);
     Ok(WindowInfo { start, generation, state, min_t, max_t, samples: take_varint(data)?, bytes: take_varint(data)? })
 }
 
 /// Re-appends the samples of an open chunk. Encoders are deterministic, so this restores their exact state.
-fn restore_open(series: &mut Series, data: &mut &[u8]) -> Result<(), Fault> {
+fn restore_open(series: &mut Series, data: &mut &[u8]) -> Result<(), SectionError> {
     series.window = take_window(data)?;
     series.generation = take_u32(data)?;
     let chunk = Chunk::take(data)?;
     if chunk.last_t() != series.floats.last_t() {
-        return Err(Fault::Malformed("an open chunk does not end at the newest timestamp"));
+        return Err(SectionError::Malformed("an open chunk does not end at the newest timestamp"));
     }
     let mut columns = Columns::default();
     chunk.decode(&mut columns)?;
     let mut n = 0;
-    each_sample(&columns, |Sample { t, start, value }| {
+    each_sample(&columns, |OooSample { t, start, value }| {
         if !columns.starts.is_empty() {
             series.extra().starts.push(n, start);
         }
         match value {
-            Value::Float(v) => series.floats.push(t, v),
-            Value::Histogram(h) => series.extra().histograms.get_or_insert_default().push(t, h),
+            OooValue::Float(v) => series.floats.push(t, v),
+            OooValue::Histogram(h) => series.extra().histograms.get_or_insert_default().push(t, h),
         }
         n += 1;
     });

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
-use super::core::{Head, Tenant};
-use super::exemplars::{Entry, SeriesExemplars};
-use super::index::Name;
-use super::matching::sure;
+use super::core::{Head, HeadTenant};
+use super::exemplars::{ExemplarEntry, SeriesExemplars};
+use super::index::InternedName;
+use super::matching::infallible;
 use super::ooo::OooBuffer;
-use super::reader::{ENTRIES, HeadReader, Moved, SERIES_WORK};
+use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
 use super::series::Series;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
 use crate::model::{Columns, Exemplar, Labels, Matcher, Sight, TenantId, TimeRange};
@@ -131,7 +131,7 @@ fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
 impl HeadReader<'_> {
     /// Returns the matching series that may have samples the query needs, in id order.
     pub fn select(&mut self, matchers: &[Matcher], sight: impl Into<Sight>) -> Vec<HeadSeries> {
-        sure(self.select_within(matchers, sight.into(), |_| Ok::<(), Infallible>(())))
+        infallible(self.select_within(matchers, sight.into(), |_| Ok::<(), Infallible>(())))
     }
 
     /// Like [`HeadReader::select`]. `admit` receives each series before the next is built, and can abort with an error.
@@ -181,38 +181,40 @@ impl HeadReader<'_> {
 
     fn all_names(&mut self) -> Vec<String> {
         let newer = self.head().next_id;
-        let (_, names) = sure(self.each_place(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
-            let some = tenant.index.names_from(*next, ENTRIES);
-            *next += some.len();
-            let is_used = |name: &&Name| name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(newer));
-            names.extend(some.iter().filter(is_used).map(|name| name.text.to_string()));
-            Ok(some.len() == ENTRIES)
+        let (_, names) = infallible(self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
+            let batch = tenant.index.names_from(*next, ITEMS_PER_SLICE);
+            *next += batch.len();
+            let is_used =
+                |name: &&InternedName| name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(newer));
+            names.extend(batch.iter().filter(is_used).map(|name| name.text.to_string()));
+            Ok(batch.len() == ITEMS_PER_SLICE)
         }));
         names
     }
 
     /// Label names of the given series.
-    fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, Moved> {
-        let places = Arc::clone(&self.head().places);
-        let unmoved = |head: &Head| if Arc::ptr_eq(&places, &head.places) { Ok(()) } else { Err(Moved) };
+    fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, LayoutChanged> {
+        let layout_token = Arc::clone(&self.head().layout_token);
+        let check_layout =
+            |head: &Head| if Arc::ptr_eq(&layout_token, &head.layout_token) { Ok(()) } else { Err(LayoutChanged) };
         let (mut pairs, mut names) = (RoaringBitmap::new(), RoaringBitmap::new());
         self.each_series(ids, |head, _, series| {
-            unmoved(head)?;
+            check_layout(head)?;
             pairs.extend(head.labels.get(series.labels_at, series.label_count).iter().copied());
             Ok(SERIES_WORK)
         })?;
         let mut pairs = pairs.into_iter();
         while pairs.len() > 0 {
-            let Some((head, tenant)) = self.now() else { return Ok(Vec::new()) };
-            unmoved(head)?;
-            names.extend(pairs.by_ref().take(ENTRIES).map(|pair| tenant.index.pair(pair).name));
+            let Some((head, tenant)) = self.current() else { return Ok(Vec::new()) };
+            check_layout(head)?;
+            names.extend(pairs.by_ref().take(ITEMS_PER_SLICE).map(|pair| tenant.index.pair(pair).name));
             self.pause();
         }
         let (mut names, mut texts) = (names.into_iter(), Vec::new());
         while names.len() > 0 {
-            let Some((head, tenant)) = self.now() else { return Ok(Vec::new()) };
-            unmoved(head)?;
-            texts.extend(names.by_ref().take(ENTRIES).map(|name| tenant.index.name_text(name).to_owned()));
+            let Some((head, tenant)) = self.current() else { return Ok(Vec::new()) };
+            check_layout(head)?;
+            texts.extend(names.by_ref().take(ITEMS_PER_SLICE).map(|name| tenant.index.name_text(name).to_owned()));
             self.pause();
         }
         Ok(texts)
@@ -229,25 +231,26 @@ impl HeadReader<'_> {
         let newer = self.head().next_id;
         let all = matchers.is_empty() && self.head().covers(range);
         let ids = (!all).then(|| self.matching_in(matchers, range));
-        let looked_at = self.each_place(usize::default, |tenant, next| {
+        let scanned = self.scan_index(usize::default, |tenant, next| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let some = &name.pairs[*next..name.pairs.len().min(*next + ENTRIES)];
-            *next += some.len();
-            for pair in some.iter().map(|id| tenant.index.pair(*id)) {
-                if ids.as_ref().map_or_else(|| pair.postings.has_below(newer), |ids| pair.postings.meets(ids)) {
+            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
+            *next += batch.len();
+            for pair in batch.iter().map(|id| tenant.index.pair(*id)) {
+                if ids.as_ref().map_or_else(|| pair.postings.has_below(newer), |ids| pair.postings.intersects(ids)) {
                     each(&pair.value)?;
                 }
             }
-            Ok(some.len() == ENTRIES)
+            Ok(batch.len() == ITEMS_PER_SLICE)
         });
-        looked_at.map(drop)
+        scanned.map(drop)
     }
 
     /// Exemplars of the matching series within the range.
     pub fn exemplars(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<SeriesExemplars> {
         let ids = self.matching(matchers);
         // No need to pause: `HeadOptions` limits the number of exemplars.
-        let found = self.now().map(|(head, tenant)| head.exemplars_where(tenant, range, |e| ids.contains(e.series)));
+        let found =
+            self.current().map(|(head, tenant)| head.exemplars_where(tenant, range, |e| ids.contains(e.series)));
         found.unwrap_or_default()
     }
 
@@ -258,7 +261,7 @@ impl HeadReader<'_> {
             return ids;
         }
         let mut within = RoaringBitmap::new();
-        sure(self.each_series(&ids, |_, _, series| {
+        infallible(self.each_series(&ids, |_, _, series| {
             if series.has_chunks_in(range) {
                 within.insert(series.id);
             }
@@ -304,9 +307,9 @@ impl Head {
 
     pub(super) fn exemplars_where(
         &self,
-        tenant: &Tenant,
+        tenant: &HeadTenant,
         range: TimeRange,
-        keep: impl Fn(&Entry) -> bool,
+        keep: impl Fn(&ExemplarEntry) -> bool,
     ) -> Vec<SeriesExemplars> {
         let mut found = BTreeMap::<u32, Vec<Exemplar>>::new();
         for e in tenant.exemplars.iter().filter(|e| range.contains(e.exemplar.t) && keep(e)) {

@@ -20,14 +20,14 @@ pub(super) struct HeadChunk {
 
 impl HeadChunk {
     /// Whether the chunk belongs to `generation` and overlaps `range`, which must lie within one window.
-    pub(super) fn lies_between(&self, range: TimeRange, generation: u32) -> bool {
+    pub(super) fn overlaps(&self, range: TimeRange, generation: u32) -> bool {
         self.generation == generation && self.chunk.range().overlaps(&range)
     }
 }
 
 /// State that most series do not need.
 #[derive(Debug, Default)]
-pub(super) struct Extra {
+pub(super) struct SeriesExtra {
     pub(super) histograms: Option<Box<HistogramEncoder>>,
     pub(super) starts: StartRuns,
     pub(super) ooo: Vec<OooBuffer>,
@@ -38,7 +38,7 @@ pub(super) struct Series {
     pub(super) hash: u64,
     pub(super) floats: FloatEncoder,
     pub(super) sealed: SmallVec<[HeadChunk; 1]>,
-    pub(super) extra: Option<Box<Extra>>,
+    pub(super) extra: Option<Box<SeriesExtra>>,
     pub(super) id: u32,
     pub(super) tenant: u32,
     pub(super) labels_at: u32,
@@ -68,7 +68,7 @@ impl Series {
         }
     }
 
-    pub(super) fn extra(&mut self) -> &mut Extra {
+    pub(super) fn extra(&mut self) -> &mut SeriesExtra {
         self.extra.get_or_insert_default()
     }
 
@@ -136,7 +136,7 @@ impl Series {
         let spilled = if self.sealed.spilled() { self.sealed.capacity() * size_of::<HeadChunk>() } else { 0 };
         let sealed: usize = self.sealed.iter().map(|c| c.chunk.heap_bytes()).sum();
         let extra = self.extra.as_ref().map_or(0, |e| {
-            size_of::<Extra>()
+            size_of::<SeriesExtra>()
                 + e.starts.heap_bytes()
                 + e.histograms.as_ref().map_or(0, |h| size_of::<HistogramEncoder>() + h.heap_bytes())
                 + e.ooo.iter().map(OooBuffer::heap_bytes).sum::<usize>()

@@ -15,7 +15,7 @@ impl Head {
             self.move_series();
         }
         let sparse: Vec<bool> = self.tenants.iter().map(|tenant| tenant.index.is_sparse()).collect();
-        if self.labels.wants_rebuild() || sparse.contains(&true) {
+        if self.labels.needs_rebuild() || sparse.contains(&true) {
             self.rebuild_labels(&sparse);
         }
     }

@@ -7,8 +7,8 @@
 
 use std::io::{self, Write};
 
-use super::core::{Head, Tenant};
-use super::exemplars::Entry;
+use super::core::{Head, HeadTenant};
+use super::exemplars::ExemplarEntry;
 use super::series::Series;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
@@ -23,7 +23,7 @@ const SERIES_PER_SECTION: usize = 4096;
 /// The type of a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Tag {
+pub(super) enum SectionTag {
     Head = 1,
     Tenant = 2,
     Series = 3,
@@ -31,13 +31,13 @@ pub(super) enum Tag {
     Metadata = 5,
     End = 6,
     /// Occurs only in head parts.
-    LeftOut = 7,
+    OmittedChunks = 7,
 }
 
 /// One section: bytes, into which shared chunks are spliced.
 #[derive(Debug)]
-pub(super) struct Section {
-    tag: Tag,
+pub(super) struct SnapshotSection {
+    tag: SectionTag,
     /// Item count, written before the items; `None` if the section is not a list.
     items: Option<u64>,
     pub(super) fixed: Vec<u8>,
@@ -45,17 +45,17 @@ pub(super) struct Section {
     spliced: Vec<(u32, Chunk)>,
 }
 
-impl Section {
-    pub(super) fn new(tag: Tag) -> Self {
+impl SnapshotSection {
+    pub(super) fn new(tag: SectionTag) -> Self {
         Self { tag, items: None, fixed: Vec::new(), spliced: Vec::new() }
     }
 
     /// Creates an empty list section.
-    pub(super) fn list(tag: Tag) -> Self {
+    pub(super) fn list(tag: SectionTag) -> Self {
         Self { items: Some(0), ..Self::new(tag) }
     }
 
-    pub(super) fn tag(&self) -> Tag {
+    pub(super) fn tag(&self) -> SectionTag {
         self.tag
     }
 
@@ -106,7 +106,7 @@ impl Section {
 /// A captured head; independent of the live one.
 #[derive(Debug)]
 pub struct HeadSnapshot {
-    sections: Vec<Section>,
+    sections: Vec<SnapshotSection>,
 }
 
 impl HeadSnapshot {
@@ -133,9 +133,9 @@ impl Head {
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
         slots.sort_unstable();
         let mut canonical = String::new();
-        for some in slots.chunks(SERIES_PER_SECTION) {
-            let mut section = Section::list(Tag::Series);
-            for series in some.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
+        for batch in slots.chunks(SERIES_PER_SECTION) {
+            let mut section = SnapshotSection::list(SectionTag::Series);
+            for series in batch.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
                 canonical.clear();
                 let list = self.labels.get(series.labels_at, series.label_count);
                 self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
@@ -143,12 +143,12 @@ impl Head {
             }
             sections.push(section);
         }
-        sections.push(Section::new(Tag::End));
+        sections.push(SnapshotSection::new(SectionTag::End));
         HeadSnapshot { sections }
     }
 
-    fn head_section(&self) -> Section {
-        let mut section = Section::new(Tag::Head);
+    fn head_section(&self) -> SnapshotSection {
+        let mut section = SnapshotSection::new(SectionTag::Head);
         let out = &mut section.fixed;
         push_varint(out, u64::from(self.next_id));
         push_varint(out, self.options.exemplars as u64);
@@ -181,15 +181,15 @@ fn push_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-pub(super) fn tenant_section(tenant: &Tenant) -> Section {
-    let mut section = Section::new(Tag::Tenant);
+pub(super) fn tenant_section(tenant: &HeadTenant) -> SnapshotSection {
+    let mut section = SnapshotSection::new(SectionTag::Tenant);
     push_text(&mut section.fixed, tenant.id.as_str());
     push_zigzag(&mut section.fixed, tenant.newest);
     section
 }
 
 /// Writes the fields of a series that precede its chunks.
-pub(super) fn push_identity(section: &mut Section, (id, tenant): (u32, u32), series: &Series, canonical: &str) {
+pub(super) fn push_identity(section: &mut SnapshotSection, (id, tenant): (u32, u32), series: &Series, canonical: &str) {
     let out = section.item();
     push_varint(out, u64::from(id));
     push_varint(out, u64::from(tenant));
@@ -198,7 +198,7 @@ pub(super) fn push_identity(section: &mut Section, (id, tenant): (u32, u32), ser
     push_zigzag(out, series.floats.last_t());
 }
 
-fn push_series(section: &mut Section, series: &Series, canonical: &str) {
+fn push_series(section: &mut SnapshotSection, series: &Series, canonical: &str) {
     push_identity(section, (series.id, series.tenant), series, canonical);
     let out = &mut section.fixed;
     push_varint(out, series.sealed.len() as u64);
@@ -228,8 +228,8 @@ fn push_series(section: &mut Section, series: &Series, canonical: &str) {
     }
 }
 
-fn exemplar_section(tenant: &Tenant) -> Section {
-    let mut section = Section::list(Tag::Exemplars);
+fn exemplar_section(tenant: &HeadTenant) -> SnapshotSection {
+    let mut section = SnapshotSection::list(SectionTag::Exemplars);
     for e in tenant.exemplars.iter() {
         push_exemplar(&mut section, e.series, e);
     }
@@ -237,7 +237,7 @@ fn exemplar_section(tenant: &Tenant) -> Section {
 }
 
 /// Writes an exemplar under the given series id.
-pub(super) fn push_exemplar(section: &mut Section, series: u32, e: &Entry) {
+pub(super) fn push_exemplar(section: &mut SnapshotSection, series: u32, e: &ExemplarEntry) {
     let out = section.item();
     push_varint(out, u64::from(series));
     push_varint(out, u64::from(e.generation));
@@ -246,15 +246,15 @@ pub(super) fn push_exemplar(section: &mut Section, series: u32, e: &Entry) {
     push_text(out, e.exemplar.labels.canonical());
 }
 
-fn metadata_section(tenant: &Tenant) -> Section {
-    let mut section = Section::list(Tag::Metadata);
+fn metadata_section(tenant: &HeadTenant) -> SnapshotSection {
+    let mut section = SnapshotSection::list(SectionTag::Metadata);
     for row in tenant.metadata.iter() {
         push_metadata(&mut section, row);
     }
     section
 }
 
-pub(super) fn push_metadata(section: &mut Section, row: &MetadataRow) {
+pub(super) fn push_metadata(section: &mut SnapshotSection, row: &MetadataRow) {
     let MetadataRow { metric, kind, help, unit } = row;
     let out = section.item();
     push_text(out, metric);

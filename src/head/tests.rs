@@ -96,11 +96,11 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 /// A sample in the model: value bits (the sum for a histogram), histogram flag, start timestamp, generation.
-type Kept = (u64, bool, i64, u32);
+type ModelSample = (u64, bool, i64, u32);
 
 #[derive(Default)]
 struct Model {
-    samples: BTreeMap<(usize, i64), Kept>,
+    samples: BTreeMap<(usize, i64), ModelSample>,
     newest: Option<i64>,
     /// Window start and number of each closed generation.
     closed: Vec<(i64, u32)>,
@@ -303,9 +303,9 @@ fn append_entry(head: &mut Head, samples: &[(i64, u8)]) -> Vec<Verdict> {
     let mut verdicts = vec![None; samples.len()];
     for (row, (t, v)) in samples.iter().enumerate() {
         let sample = SampleRow { t: *t, v: f64::from(*v), start: 0 };
-        verdicts[row] = head.take_float(id, &sample, i64::MAX, (row as u32, &mut late));
+        verdicts[row] = head.append_float_row(id, &sample, i64::MAX, (row as u32, &mut late));
     }
-    head.settle(&mut late);
+    head.apply_late(&mut late);
     late.verdicts().iter().for_each(|(row, verdict)| verdicts[*row as usize] = Some(*verdict));
     verdicts.into_iter().map(Option::unwrap).collect()
 }
@@ -344,14 +344,14 @@ proptest! {
 }
 
 #[test]
-fn windows_find_room_in_the_order_of_samples() {
+fn window_limit_is_applied_in_sample_order() {
     // The entry exceeds the window limit. Its earliest rows must win, however the timestamps sort.
     let (mut one, mut all) = (Head::new(HeadOptions::default(), 0), Head::new(HeadOptions::default(), 0));
     let newest = 5000 * WINDOW_MS;
     let times = (0..1500i64).map(|n| if n == 0 { newest } else { (n * 7919) % 4000 * WINDOW_MS });
     let samples: Vec<(i64, u8)> = times.map(|t| (t, 1)).collect();
     let single: Vec<Verdict> = samples.iter().flat_map(|sample| append_entry(&mut one, &[*sample])).collect();
-    assert!(single.contains(&Verdict::NoRoom) && single.contains(&Verdict::Accepted));
+    assert!(single.contains(&Verdict::TooManyWindows) && single.contains(&Verdict::Accepted));
     assert_eq!(append_entry(&mut all, &samples), single);
     assert_eq!(one.windows().len(), all.windows().len());
 }
@@ -371,9 +371,12 @@ fn a_head_that_lost_most_of_its_series_gives_their_memory_back() {
     assert!(head.mark_flushed(0, 0));
     let label = labels(&[("__name__", "m"), ("pod", "workload-100")]);
     let hash = series_hash(tenant().as_str(), label.canonical());
-    assert!(head.active_series(&tenant()) == 20_000 && head.comes_back(&tenant(), hash), "they were just written");
+    assert!(
+        head.active_series(&tenant()) == 20_000 && head.is_recently_retired(&tenant(), hash),
+        "they were just written"
+    );
     (0..6).for_each(|_| head.count_active(|_| 20));
-    assert!(head.active_series(&tenant()) == 20 && !head.comes_back(&tenant(), hash));
+    assert!(head.active_series(&tenant()) == 20 && !head.is_recently_retired(&tenant(), hash));
     head.check_invariants();
     assert!(head.bytes() < small + large / 50, "{} of {large}, {small} before", head.bytes());
     // The other series are found, read and written as before.
@@ -387,7 +390,7 @@ fn a_head_that_lost_most_of_its_series_gives_their_memory_back() {
 }
 
 #[test]
-fn a_snapshot_that_counts_other_samples_than_it_holds_is_refused() {
+fn a_snapshot_with_wrong_sample_counts_is_rejected() {
     let mut head = Head::new(HeadOptions::default(), 0);
     let id = create(&mut head, &tenant(), &series_label(1));
     head.append_float(id, 1000, 1.0, 0, LIMIT);
@@ -513,16 +516,17 @@ fn all_rows(head: &Head) -> Vec<Vec<(i64, u64, bool, i64)>> {
 }
 
 #[test]
-fn snapshots_and_parts_of_the_release_before_are_read() {
+fn reads_snapshots_and_parts_of_the_previous_release() {
     let head = full();
     let mut snapshot = Vec::new();
     head.snapshot().write(&mut snapshot).unwrap();
     let back = Head::restore(&mut &golden("head_snapshot_1.bin", &snapshot)[..], 0).unwrap();
     back.check_invariants();
     assert_eq!(all_rows(&back), all_rows(&head));
-    let cut =
-        HeadReader::new(&mut &head, &tenant()).part(Want::Samples, &[], TimeRange::all(), |_| Ok::<_, ()>(())).unwrap();
-    let pieces: Vec<u8> = cut.into_pieces().flat_map(|piece| piece.unwrap()).collect();
+    let cut = HeadReader::new(&mut &head, &tenant())
+        .part(HeadPartKind::Samples, &[], TimeRange::all(), |_| Ok::<_, ()>(()))
+        .unwrap();
+    let pieces: Vec<u8> = cut.into_frames().flat_map(|piece| piece.unwrap()).collect();
     let mut reader = PartReader::default();
     reader.read(&golden("head_part_1.bin", &pieces)).unwrap();
     assert_eq!(all_rows(&reader.finish().unwrap()), all_rows(&head));

@@ -80,8 +80,8 @@ impl Windows {
 
     /// Whether the list satisfies the module's invariants.
     pub(super) fn is_ordered(&self) -> bool {
-        let place = |w: &WindowInfo| (w.start, w.generation);
-        let ascends = self.list.is_sorted_by(|a, b| place(a) < place(b));
+        let key = |w: &WindowInfo| (w.start, w.generation);
+        let ascends = self.list.is_sorted_by(|a, b| key(a) < key(b));
         // All generations of a window except the newest must be closed.
         let closed = self.list.windows(2).all(|w| w[0].start != w[1].start || w[0].state == WindowState::Closed);
         let numbered = |w: &WindowInfo| window_of(w.start).is_some_and(|n| self.next.get(&n) > Some(&w.generation));
@@ -92,8 +92,8 @@ impl Windows {
     pub(super) fn admits(&self, number: i32) -> bool {
         let start = start_of(number);
         let is_newest = self.list.last().is_some_and(|newest| start > newest.start);
-        let most = if is_newest { 2 * MAX_WINDOWS } else { MAX_WINDOWS };
-        self.list.len() < most || {
+        let limit = if is_newest { 2 * MAX_WINDOWS } else { MAX_WINDOWS };
+        self.list.len() < limit || {
             let at = self.list.partition_point(|w| w.start < start);
             self.list[at..].iter().take_while(|w| w.start == start).any(|w| w.state == WindowState::Open)
         }
@@ -111,7 +111,7 @@ impl Windows {
     }
 
     /// Whether any window would still be admitted after opening `more` others.
-    pub(super) fn has_room_for(&self, more: usize) -> bool {
+    pub(super) fn has_capacity_for(&self, more: usize) -> bool {
         self.list.len() + more < MAX_WINDOWS
     }
 

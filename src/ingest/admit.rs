@@ -18,7 +18,12 @@ const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
 /// `rejected`. Returns the timestamp of the oldest remaining sample, or `i64::MAX` if there is none.
-pub fn admit(batch: &mut Batch, limits: &Limits, (now_ms, kept_from_ms): (i64, i64), rejected: &mut Rejections) -> i64 {
+pub fn admit(
+    batch: &mut Batch,
+    limits: &Limits,
+    (now_ms, retention_start_ms): (i64, i64),
+    rejected: &mut Rejections,
+) -> i64 {
     let grace = i64::try_from(limits.creation_grace_period.as_millis()).unwrap_or(i64::MAX);
     let latest = now_ms.saturating_add(grace);
     let Batch { labels, series, samples, histograms, exemplars, .. } = batch;
@@ -29,21 +34,21 @@ pub fn admit(batch: &mut Batch, limits: &Limits, (now_ms, kept_from_ms): (i64, i
             rejected.add(reason, count as u64, || explain(reason, canonical, limits));
             return false;
         }
-        let times = kept_from_ms.max(EARLIEST_MS)..=latest;
+        let times = retention_start_ms.max(EARLIEST_MS)..=latest;
         let mut refuse = |t: i64, n: usize| {
             if t < EARLIEST_MS {
                 let text = || format!("{} at {t} ms is before the year 1", describe(canonical));
                 return rejected.add(Reason::SampleTooOld, n as u64, text);
             }
-            if t < kept_from_ms {
+            if t < retention_start_ms {
                 let kept = Limits::shown_retention(limits.retention_ms());
                 let text =
-                    || format!("{} at {} is older than {kept} (limits.retention)", describe(canonical), shown(t));
+                    || format!("{} at {} is older than {kept} (limits.retention)", describe(canonical), format_time(t));
                 return rejected.add(Reason::SampleTooOld, n as u64, text);
             }
             rejected.add(Reason::TooFarInFuture, n as u64, || {
                 // Include this node's time, so that the sender can see when this node's clock is wrong.
-                let here = shown(now_ms);
+                let here = format_time(now_ms);
                 let (series, grace) = (describe(canonical), grace / 1000);
                 let limit = "limits.creation_grace_period";
                 format!("{series} at {t} is more than {grace} s ahead of {here}, this node's time ({limit})")
@@ -52,12 +57,12 @@ pub fn admit(batch: &mut Batch, limits: &Limits, (now_ms, kept_from_ms): (i64, i
         row.samples = keep(samples, &row.samples, |s| s.t, &times, &mut refuse);
         row.histograms = keep(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
         row.exemplars = keep(exemplars, &row.exemplars, |e| e.t, &times, &mut refuse);
-        holds_anything(row)
+        has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
 }
 
-fn holds_anything(row: &SeriesRow) -> bool {
+fn has_data(row: &SeriesRow) -> bool {
     !(row.samples.is_empty() && row.histograms.is_empty() && row.exemplars.is_empty())
 }
 
@@ -127,17 +132,17 @@ fn explain(reason: Reason, canonical: &str, limits: &Limits) -> String {
 }
 
 #[cold]
-pub(super) fn shown(t: i64) -> String {
+pub(super) fn format_time(t: i64) -> String {
     jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
 }
 
 /// Formats a label set, truncated to a readable length.
 #[cold]
 pub(super) fn describe(canonical: &str) -> String {
-    const LONGEST: usize = 300;
+    const MAX_LEN: usize = 300;
     let mut text = Labels::from_pairs(LabelIter::over(canonical)).to_string();
-    if text.len() > LONGEST {
-        text.truncate(text.floor_char_boundary(LONGEST));
+    if text.len() > MAX_LEN {
+        text.truncate(text.floor_char_boundary(MAX_LEN));
         text.push('…');
     }
     text
@@ -185,7 +190,7 @@ mod tests {
         }
     }
 
-    fn judge(b: &mut Batch) -> Rejections {
+    fn run_admit(b: &mut Batch) -> Rejections {
         let mut rejected = Rejections::default();
         admit(b, &limits(), (NOW, i64::MIN), &mut rejected);
         rejected
@@ -196,7 +201,7 @@ mod tests {
         let late = NOW + 600_001;
         let mut b =
             batch(&[(&[("__name__", "a")], &[1, late, 2, late + 5, NOW + 600_000]), (&[("__name__", "b")], &[late])]);
-        let rejected = judge(&mut b);
+        let rejected = run_admit(&mut b);
         assert_eq!(rejected.count(Reason::TooFarInFuture), 3);
         assert_eq!(b.series.len(), 1);
         assert_eq!(b.samples_of(&b.series[0]).iter().map(|s| s.t).collect::<Vec<_>>(), [1, 2, NOW + 600_000]);
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_what_would_expire_at_once() {
+    fn rejects_samples_older_than_retention() {
         let (mut b, mut rejected) =
             (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
         let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
@@ -224,7 +229,7 @@ mod tests {
     #[test]
     fn rejects_times_that_tables_cannot_hold() {
         let mut b = batch(&[(&[("__name__", "a")], &[-(1 << 55), EARLIEST_MS, 1])]);
-        let rejected = judge(&mut b);
+        let rejected = run_admit(&mut b);
         assert_eq!((rejected.count(Reason::SampleTooOld), b.samples_of(&b.series[0]).len()), (1, 2));
         assert!(rejected.to_string().contains("a at -36028797018963968 ms is before the year 1"), "{rejected}");
     }
@@ -235,7 +240,7 @@ mod tests {
         b.histograms = [1, i64::MAX].map(|t| HistogramRow { t, h: Arc::new(Histogram::default()), start: 0 }).to_vec();
         b.exemplars = [i64::MAX, 1].map(|t| ExemplarRow { t, v: 0.0, labels: Labels::empty() }).to_vec();
         (b.series[0].histograms, b.series[0].exemplars) = (0..2, 0..2);
-        assert_eq!(judge(&mut b).count(Reason::TooFarInFuture), 2);
+        assert_eq!(run_admit(&mut b).count(Reason::TooFarInFuture), 2);
         let row = &b.series[0];
         assert_eq!((b.histograms_of(row).len(), b.exemplars_of(row)[0].t, row.exemplars.len()), (1, 1, 1));
     }
@@ -250,7 +255,7 @@ mod tests {
             (&[("b", "1")], &[1]),
             (&four[..3], &[1]),
         ]);
-        let rejected = judge(&mut b);
+        let rejected = run_admit(&mut b);
         assert_eq!(b.series.len(), 1);
         let counts: Vec<_> = rejected.iter().collect();
         let want = [

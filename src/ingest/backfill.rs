@@ -10,7 +10,7 @@
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`history`), order within a series
 //! (`head`).
 
-use super::admit::shown;
+use super::admit::format_time;
 use super::outcome::{Reason, Rejections, WriteOutcome};
 use super::{Ingest, IngestError};
 use crate::config::Limits;
@@ -27,18 +27,18 @@ const SLACK_MS: i64 = 5_000;
 const MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
-pub fn reach_ms(limits: &Limits) -> i64 {
+pub fn max_lateness_ms(limits: &Limits) -> i64 {
     (limits.out_of_order_time_window.as_millis() as i64).max(LIVE_MS)
 }
 
 /// The lateness that shard leaders accept, milliseconds.
-pub fn reach_of_leaders_ms(limits: &Limits) -> i64 {
-    reach_ms(limits).saturating_add(SLACK_MS)
+pub fn leader_max_lateness_ms(limits: &Limits) -> i64 {
+    max_lateness_ms(limits).saturating_add(SLACK_MS)
 }
 
 /// The oldest live timestamp. Live samples are neither late nor history, so they need no lookup of stored data.
 pub fn live_from(now: i64, limits: &Limits) -> i64 {
-    now.saturating_sub(reach_ms(limits)).max(window_start(now - HISTORY_MS))
+    now.saturating_sub(max_lateness_ms(limits)).max(window_start(now - HISTORY_MS))
 }
 
 /// A lower bound on the timestamps that enter heads, milliseconds. It holds even if `now` is a few hours stale.
@@ -55,36 +55,38 @@ impl Ingest {
         now: i64,
     ) -> Result<WriteOutcome, IngestError> {
         let (mut outcome, limits) = (WriteOutcome::default(), &*self.config.limits_of(tenant));
-        let reach = reach_ms(limits);
+        let max_lateness = max_lateness_ms(limits);
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
-        let newest = stored.newest(tenant.clone()).await.map_err(IngestError::Stored)?;
+        let newest = stored.newest(tenant.clone()).await.map_err(IngestError::ReadStored)?;
         if newest.is_some_and(|newest| newest > now) && !self.clock.is_compared() {
             return Err(IngestError::ClockNotCompared);
         }
-        let mut border = window_start(now - HISTORY_MS);
+        let mut cutoff = window_start(now - HISTORY_MS);
         match newest.map(|newest| newest.min(now)) {
-            Some(newest) if self.is_newest_by_own_metrics(tenant, newest.saturating_sub(reach)) => {
-                border = border.max(newest.saturating_sub(reach))
+            Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
+                cutoff = cutoff.max(newest.saturating_sub(max_lateness))
             }
-            Some(newest) => self.without_late(tenant, batch, newest, &mut outcome).await?,
+            Some(newest) => self.remove_late(tenant, batch, newest, &mut outcome).await?,
             None => {}
         }
         let metadata = std::mem::take(&mut batch.metadata);
-        let (history, mut rest) = (batch.part(|t| t < border), batch.part(|t| t >= border));
+        let (history, mut rest) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut failure = None;
         if let Some(oldest) = history.times().min() {
             match self.store_history(tenant, history).await {
                 Ok(stored) => outcome.merge(&stored),
                 // Storing the rest would make the history late when the request is retried.
-                Err(e) if rest.times().max().is_some_and(|newest| oldest < newest.min(now) - reach) => return Err(e),
+                Err(e) if rest.times().max().is_some_and(|newest| oldest < newest.min(now) - max_lateness) => {
+                    return Err(e);
+                }
                 Err(e) => failure = Some(e),
             }
         }
         while let Some(oldest) = rest.times().min() {
-            let end = oldest.saturating_add(reach);
+            let end = oldest.saturating_add(max_lateness);
             let part = rest.part(|t| t <= end);
             let appended = self.append(tenant, &part).await?;
-            outcome.merge(&self.without_repeated(tenant, &part, appended).await?);
+            outcome.merge(&self.correct_for_retry(tenant, &part, appended).await?);
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
@@ -115,8 +117,8 @@ impl Ingest {
     /// Stores query results, which are never rejected as late. Results too old for the heads go into the tenant's
     /// table.
     pub async fn store_computed(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        let border = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + MARGIN_MS;
-        let (history, mut live) = (batch.part(|t| t < border), batch.part(|t| t >= border));
+        let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + MARGIN_MS;
+        let (history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut outcome = match history.series.is_empty() {
             true => WriteOutcome::default(),
             false => self.write_history(tenant, history).await?,
@@ -130,14 +132,14 @@ impl Ingest {
     /// Whether a tenant's only samples after `time` come from self-monitoring in a single-node cluster. They carry the
     /// local clock, which no other node can verify, so they must not make other samples late. Such samples go into the
     /// table, like history.
-    fn is_newest_by_own_metrics(&self, tenant: &TenantId, time: i64) -> bool {
+    fn is_newest_from_self_monitoring(&self, tenant: &TenantId, time: i64) -> bool {
         let own = &self.config.self_monitoring;
-        let is_own = own.enabled && own.owner() == *tenant && self.is_alone();
+        let is_own = own.enabled && own.owner() == *tenant && self.is_single_node();
         is_own && self.senders.newest(self.clock.monotonic()).is_some_and(|sent| sent < time)
     }
 
     /// Removes late samples from `batch`. They count as stored if they are already stored, and as rejected otherwise.
-    async fn without_late(
+    async fn remove_late(
         &self,
         tenant: &TenantId,
         batch: &mut Batch,
@@ -145,7 +147,7 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let oldest = newest.saturating_sub(reach_ms(limits));
+        let oldest = newest.saturating_sub(max_lateness_ms(limits));
         let late = batch.part(|t| t < oldest);
         if late.series.is_empty() {
             return Ok(());
@@ -160,7 +162,7 @@ impl Ingest {
                 let times = missing.samples_of(row).iter().map(|sample| sample.t);
                 let t =
                     times.chain(missing.histograms_of(row).iter().map(|sample| sample.t)).next().unwrap_or_default();
-                format!("{labels} at {} {}", shown(t), explain(newest, limits))
+                format!("{labels} at {} {}", format_time(t), explain(newest, limits))
             };
             outcome.rejected.add(Reason::SampleTooOld, count, example);
         }
@@ -171,7 +173,7 @@ impl Ingest {
 
     /// Corrects the outcome if shards rejected samples as late although all are stored. This happens when a retry of
     /// the same request is further ahead on another node.
-    async fn without_repeated(
+    async fn correct_for_retry(
         &self,
         tenant: &TenantId,
         part: &Batch,
@@ -187,16 +189,16 @@ impl Ingest {
 
     /// Returns the samples of `late` that are not stored.
     async fn not_stored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
-        let stored = self.stored_at(tenant, late).await.map_err(IngestError::Stored)?;
+        let stored = self.stored_at(tenant, late).await.map_err(IngestError::ReadStored)?;
         Ok(stored.map_or_else(|| late.clone(), |stored| stored.missing(late)))
     }
 }
 
 fn explain(newest: i64, limits: &Limits) -> String {
-    let newest = shown(newest);
+    let newest = format_time(newest);
     let window = limits.out_of_order_time_window.as_millis() as i64;
-    let (reach, window) = (format_duration_ms(reach_ms(limits)), format_duration_ms(window));
+    let (max_lateness, window) = (format_duration_ms(max_lateness_ms(limits)), format_duration_ms(window));
     format!(
-        "is older than {reach} behind the tenant's newest sample of {newest} (limits.out_of_order_time_window is {window})"
+        "is older than {max_lateness} behind the tenant's newest sample of {newest} (limits.out_of_order_time_window is {window})"
     )
 }

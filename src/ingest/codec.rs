@@ -42,12 +42,12 @@ pub struct Malformed {
 
 /// Reads from the front of a slice.
 #[derive(Debug, Clone)]
-pub struct Reader<'a> {
+pub struct ByteReader<'a> {
     rest: &'a [u8],
     len: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, len: bytes.len() }
     }
@@ -107,9 +107,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length-prefixed byte range as a nested reader.
-    pub fn part(&mut self, what: &'static str) -> Result<Reader<'a>, Malformed> {
+    pub fn part(&mut self, what: &'static str) -> Result<ByteReader<'a>, Malformed> {
         let n = self.count(what)?;
-        Ok(Reader::new(self.take(n, what)?))
+        Ok(ByteReader::new(self.take(n, what)?))
     }
 
     /// Reads a length-prefixed string.

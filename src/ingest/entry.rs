@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::codec::{Malformed, Reader, put_f64, put_str, put_varint, put_zigzag};
+use super::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
 use super::histogram_codec::{put_histogram, read_histogram};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
@@ -66,8 +66,8 @@ pub struct SectionBuilder {
 impl SectionBuilder {
     /// Preallocates the typical size of `floats` float samples of known series.
     pub fn for_floats(floats: usize) -> Self {
-        let room = |bytes_each| Vec::with_capacity(floats * bytes_each);
-        Self { refs: room(3), times: room(1), values: room(8), ..Self::default() }
+        let buffer = |bytes_each| Vec::with_capacity(floats * bytes_each);
+        Self { refs: buffer(3), times: buffer(1), values: buffer(8), ..Self::default() }
     }
 
     /// Declares a series by its labels and returns the reference for its rows.
@@ -169,7 +169,7 @@ fn put_start(buf: &mut Vec<u8>, t: i64, start: i64) {
     }
 }
 
-fn read_start(reader: &mut Reader<'_>, t: i64) -> Result<i64, Malformed> {
+fn read_start(reader: &mut ByteReader<'_>, t: i64) -> Result<i64, Malformed> {
     let n = reader.varint("start timestamp")?;
     if n == 0 {
         return Ok(0);
@@ -191,8 +191,8 @@ fn put_counted(out: &mut Vec<u8>, count: u64, part: &[u8]) {
 /// Builds one entry from several sections, so that concurrent appends to a shard are replicated together.
 pub fn append_entry<'a>(sections: impl ExactSizeIterator<Item = &'a [u8]> + Clone) -> Bytes {
     // Size the buffer up front: the log caches recent entries, including their spare capacity.
-    let room = sections.clone().map(|section| section.len() + 5).sum::<usize>() + 7;
-    let mut out = Vec::with_capacity(room);
+    let capacity = sections.clone().map(|section| section.len() + 5).sum::<usize>() + 7;
+    let mut out = Vec::with_capacity(capacity);
     out.extend_from_slice(&[VERSION, APPEND]);
     put_varint(&mut out, sections.len() as u64);
     for section in sections {
@@ -250,7 +250,7 @@ pub enum Command<'a> {
 impl<'a> Command<'a> {
     /// Reads an entry; the sections' rows are read while they are applied.
     pub fn decode(entry: &'a [u8]) -> Result<Self, Malformed> {
-        let mut r = Reader::new(entry);
+        let mut r = ByteReader::new(entry);
         if r.byte("entry version")? != VERSION {
             return Err(r.malformed("entry version"));
         }
@@ -264,7 +264,7 @@ impl<'a> Command<'a> {
             FLUSHED => {
                 let sequence = r.varint("flush sequence")?;
                 let n = r.count("table count")?;
-                let table = |r: &mut Reader<'a>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
+                let table = |r: &mut ByteReader<'a>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
                 Ok(Self::Flushed { sequence, tables: (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()? })
             }
             SEAL => Ok(Self::Seal),
@@ -274,8 +274,8 @@ impl<'a> Command<'a> {
 }
 
 /// Validates a section from another node before it enters the log: it must decode completely and create no series.
-pub fn check_known(section: &[u8]) -> Result<(), Malformed> {
-    let section = Section::decode(Reader::new(section))?;
+pub fn validate_forwarded(section: &[u8]) -> Result<(), Malformed> {
+    let section = Section::decode(ByteReader::new(section))?;
     if section.new_count > 0 || crate::model::TenantId::new(section.tenant).is_err() {
         return Err(Malformed { what: "section of known series", at: 0 });
     }
@@ -287,7 +287,7 @@ pub fn check_known(section: &[u8]) -> Result<(), Malformed> {
 
 /// Replaces a section's out-of-order limit with the result of `lateness(tenant, current limit)`.
 pub fn with_lateness(section: Vec<u8>, lateness: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
-    let mut r = Reader::new(&section);
+    let mut r = ByteReader::new(&section);
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
     let changed = lateness(tenant, limit);
     if changed == limit {
@@ -307,30 +307,30 @@ pub struct Section<'a> {
     /// How far behind the tenant's newest sample a sample may be, milliseconds.
     pub out_of_order_ms: i64,
     new_count: usize,
-    new_series: Reader<'a>,
+    new_series: ByteReader<'a>,
     floats: usize,
-    refs: Reader<'a>,
-    times: Reader<'a>,
-    starts: Reader<'a>,
-    values: Reader<'a>,
+    refs: ByteReader<'a>,
+    times: ByteReader<'a>,
+    starts: ByteReader<'a>,
+    values: ByteReader<'a>,
     histogram_count: usize,
-    histograms: Reader<'a>,
+    histograms: ByteReader<'a>,
     exemplar_count: usize,
-    exemplars: Reader<'a>,
+    exemplars: ByteReader<'a>,
     metadata_count: usize,
-    metadata: Reader<'a>,
+    metadata: ByteReader<'a>,
 }
 
 impl<'a> Section<'a> {
     /// Parses the layout of a section. Its rows are decoded lazily.
-    pub(super) fn decode(mut r: Reader<'a>) -> Result<Self, Malformed> {
+    pub(super) fn decode(mut r: ByteReader<'a>) -> Result<Self, Malformed> {
         let tenant = r.str("tenant")?;
         let out_of_order_ms = r.varint("out-of-order limit")? as i64;
         let new_count = r.count("series count")?;
         let new_series = r.part("series")?;
         let floats = r.count("float count")?;
         let (refs, times, starts) = (r.part("references")?, r.part("timestamps")?, r.part("start timestamps")?);
-        let values = Reader::new(r.take(floats.saturating_mul(8), "values")?);
+        let values = ByteReader::new(r.take(floats.saturating_mul(8), "values")?);
         let histogram_count = r.count("histogram count")?;
         let histograms = r.part("histograms")?;
         let exemplar_count = r.count("exemplar count")?;
@@ -414,7 +414,7 @@ impl<'a> Section<'a> {
     }
 }
 
-fn read_ref(r: &mut Reader<'_>) -> Result<SeriesRef, Malformed> {
+fn read_ref(r: &mut ByteReader<'_>) -> Result<SeriesRef, Malformed> {
     let code = r.varint("series reference")? as i64;
     SeriesRef::from_code(code).ok_or(r.malformed("series reference"))
 }

@@ -24,7 +24,7 @@ pub enum IngestError {
     Overloaded(String),
     /// The tenant exceeded a rate limit.
     #[error("rate of {what} exceeds {setting} ({per_second} per second): retry in {wait_s} s")]
-    TooFast {
+    RateLimited {
         /// Either `"samples"` or `"requests"`.
         what: &'static str,
         /// Name of the limit's setting.
@@ -40,7 +40,7 @@ pub enum IngestError {
     Raft(#[from] RaftError),
     /// On every attempt, series were retired between resolving and applying.
     #[error("append to shard {shard}: {series} series were repeatedly retired by flushes, retry the request")]
-    Unsettled { shard: ShardId, series: usize },
+    SeriesRetired { shard: ShardId, series: usize },
     /// A shard's reply could not be decoded.
     #[error("decode shard reply: {0}")]
     Reply(Malformed),
@@ -52,7 +52,7 @@ pub enum IngestError {
     Bucket(String, Kind),
     /// No leader of the shard accepted the rows in time.
     #[error("append to shard {shard}: not accepted within {waited:?} after {attempts} attempts, last error: {last}")]
-    NotTaken {
+    AppendTimeout {
         shard: ShardId,
         /// The setting `write.timeout`.
         waited: Duration,
@@ -80,7 +80,7 @@ pub enum IngestError {
     Commit { shard: ShardId, reason: String },
     /// The tenant's stored samples, which determine lateness, could not be read.
     #[error("read the tenant's stored samples: {0}")]
-    Stored(Error),
+    ReadStored(Error),
     /// The HA tracker could not determine the elected replica.
     #[error("elect an HA replica: {0}")]
     Election(Error),
@@ -94,7 +94,7 @@ pub enum IngestError {
     #[error(
         "the samples of {senders} senders are {seconds} s ahead of this machine's clock, which is probably wrong: set it"
     )]
-    ClockDoubted {
+    ClockSkewed {
         /// How many senders agree.
         senders: usize,
         /// How far the senders are ahead.
@@ -102,7 +102,7 @@ pub enum IngestError {
     },
     /// The shard's epoch has ended: the rows belong to shards of the next.
     #[error("the shard no longer accepts samples: its epoch has ended")]
-    Ended,
+    Sealed,
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopping,
@@ -111,7 +111,7 @@ pub enum IngestError {
 impl IngestError {
     /// Seconds after which the sender should retry, if known.
     pub fn retry_after_s(&self) -> Option<u64> {
-        if let Self::TooFast { wait_s, .. } = self { Some(*wait_s) } else { None }
+        if let Self::RateLimited { wait_s, .. } = self { Some(*wait_s) } else { None }
     }
 }
 
@@ -119,17 +119,19 @@ impl HasKind for IngestError {
     fn kind(&self) -> Kind {
         match self {
             Self::Decode(_, kind) | Self::Block(_, kind) | Self::Bucket(_, kind) => *kind,
-            Self::TooFast { is_final: true, .. } => Kind::Limited,
-            Self::TooFast { .. } => Kind::Unavailable,
+            Self::RateLimited { is_final: true, .. } => Kind::Limited,
+            Self::RateLimited { .. } => Kind::Unavailable,
             Self::Raft(e) => e.kind(),
             Self::Meta(e) => e.kind(),
             // The sender should retry, regardless of the underlying cause.
-            Self::Stored(_) | Self::History(_) | Self::ClockNotCompared | Self::ClockDoubted { .. } => {
+            Self::ReadStored(_) | Self::History(_) | Self::ClockNotCompared | Self::ClockSkewed { .. } => {
                 Kind::Unavailable
             }
-            Self::Overloaded(_) | Self::Unsettled { .. } | Self::Commit { .. } | Self::Stopping => Kind::Unavailable,
+            Self::Overloaded(_) | Self::SeriesRetired { .. } | Self::Commit { .. } | Self::Stopping => {
+                Kind::Unavailable
+            }
             Self::Election(e) => e.kind(),
-            Self::NotTaken { .. } | Self::NoShards | Self::Ended => Kind::Unavailable,
+            Self::AppendTimeout { .. } | Self::NoShards | Self::Sealed => Kind::Unavailable,
             Self::Refused { .. } => Kind::Invalid,
             Self::Reply(_) => Kind::Internal,
         }

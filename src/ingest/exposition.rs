@@ -39,7 +39,7 @@ pub fn push(batch: &mut Batch, tenant: &TenantId, labels: &Labels, sample: Sampl
 
 fn read_comment(comment: &str, batch: &mut Batch) {
     let mut words = comment.splitn(3, ' ');
-    let (Some(what), Some(metric), Some(rest)) = (words.next(), words.next(), words.next()) else { return };
+    let (Some(keyword), Some(metric), Some(rest)) = (words.next(), words.next(), words.next()) else { return };
     let known = batch.metadata.iter().position(|m| *m.metric == *metric);
     let at = known.unwrap_or_else(|| {
         let empty = || "".into();
@@ -52,7 +52,7 @@ fn read_comment(comment: &str, batch: &mut Batch) {
         batch.metadata.len() - 1
     });
     let row = &mut batch.metadata[at];
-    match what {
+    match keyword {
         "HELP" => row.help = rest.into(),
         "UNIT" => row.unit = rest.into(),
         "TYPE" => {

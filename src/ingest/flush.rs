@@ -29,25 +29,25 @@ use tokio::sync::{Mutex, Notify};
 
 use super::IngestError;
 use super::entry::{close_entry, flushed_entry, seal_entry};
-use super::flush_block::{Built, build};
+use super::flush_block::{FlushBlock, build};
 use super::ingester::Shard;
 use super::metrics::Metrics;
-use super::relief::{Memory, largest};
+use super::relief::{HeadMemory, largest};
 use super::shard::ClosedWindow;
 use super::shards::Shards;
 use crate::env::{Clock, crash, work};
 use crate::head::WindowState;
 use crate::meta::upgrade::{directory_for, schema_for};
-use crate::meta::{self, Answer, Command, Commit, Views, shard_of_group};
+use crate::meta::{self, Command, Commit, MetaReply, Views, shard_of_group};
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TenantId};
 use crate::raft::GroupId;
 use crate::store::Bucket;
 use crate::store::catalog::actions::TableSchema;
-use crate::store::layout::app_of;
+use crate::store::layout::flush_app_id;
 
 /// Minimum time between two closes caused by memory pressure.
-const PRESSURE_PAUSE: Duration = Duration::from_secs(30);
+const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Timeout for committing one flush step, so that a shard without a majority does not block the others. The step is
 /// retried later.
@@ -57,9 +57,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const MANY_WINDOWS: usize = 256;
 
 /// How often to check whether the log has been synced.
-const FLUSHED_POLL: Duration = Duration::from_millis(1);
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-const UPLOADS: usize = 4;
+const UPLOAD_CONCURRENCY: usize = 4;
 
 #[derive(Debug, Clone)]
 pub struct FlushOptions {
@@ -73,9 +73,9 @@ pub struct FlushOptions {
 
 /// When windows were last closed for each recurring reason, to limit how often that happens.
 #[derive(Debug, Default)]
-pub struct Passes {
+pub struct LastCloseTimes {
     /// The last close caused by memory pressure.
-    pressed: Option<Duration>,
+    under_pressure: Option<Duration>,
     /// The last close of late windows.
     late: Option<Duration>,
 }
@@ -93,9 +93,9 @@ pub struct Flusher {
     pub options: FlushOptions,
     pub metrics: Metrics,
     /// Held during a pass, so that only one runs at a time.
-    pub pass: Mutex<Passes>,
+    pub pass: Mutex<LastCloseTimes>,
     /// Triggers a pass before the next scheduled check.
-    pub wanted: Notify,
+    pub trigger: Notify,
 }
 
 impl Flusher {
@@ -104,7 +104,7 @@ impl Flusher {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
-                () = self.wanted.notified() => {}
+                () = self.trigger.notified() => {}
             }
             if let Err(e) = self.flush_due().await {
                 tracing::debug!(error = %e, "flush will be retried");
@@ -117,14 +117,19 @@ impl Flusher {
         let mut last = self.pass.lock().await;
         let now = self.clock.now_ms();
         let monotonic = self.clock.monotonic();
-        let is_over = |last: Option<Duration>, pause| last.is_none_or(|last| monotonic.saturating_sub(last) >= pause);
+        let has_elapsed =
+            |last: Option<Duration>, pause| last.is_none_or(|last| monotonic.saturating_sub(last) >= pause);
         // Memory is freed only after the flush, so closing again immediately would just produce small blocks.
-        let pressed = if is_over(last.pressed, PRESSURE_PAUSE) { self.pressed() } else { BTreeSet::new() };
-        if !pressed.is_empty() {
-            last.pressed = Some(monotonic);
+        let under_pressure = if has_elapsed(last.under_pressure, PRESSURE_CLOSE_INTERVAL) {
+            self.under_pressure()
+        } else {
+            BTreeSet::new()
+        };
+        if !under_pressure.is_empty() {
+            last.under_pressure = Some(monotonic);
         }
         let is_crowded = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
-        let late = is_over(last.late, self.options.late_interval) || self.shards.all().iter().any(is_crowded);
+        let late = has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(is_crowded);
         if late {
             last.late = Some(monotonic);
         }
@@ -133,12 +138,12 @@ impl Flusher {
             let ended = self.has_ended(shard);
             let closed = async {
                 if ended && !shard.state.read().ledger.sealed {
-                    self.decide(shard, seal_entry()).await?;
+                    self.propose_step(shard, seal_entry()).await?;
                 }
                 let is_due =
                     |start| ended || (0..late_ms).contains(&(now - start - WINDOW_MS - self.options.out_of_order_ms));
                 let group = shard.group.id();
-                let is_due = |start| is_due(start) || pressed.contains(&(group, start));
+                let is_due = |start| is_due(start) || under_pressure.contains(&(group, start));
                 self.close(shard, &shard.windows_to_close(is_due)).await
             };
             if let Err(e) = closed.await {
@@ -154,18 +159,18 @@ impl Flusher {
 
     /// Open windows to close because of memory pressure. Returns none if a flush would free little, which means the
     /// memory belongs to series that are still being written.
-    fn pressed(&self) -> BTreeSet<(GroupId, i64)> {
-        let (shards, mut memory, mut windows) = (self.shards.all(), Memory::default(), Vec::new());
+    fn under_pressure(&self) -> BTreeSet<(GroupId, i64)> {
+        let (shards, mut memory, mut windows) = (self.shards.all(), HeadMemory::default(), Vec::new());
         for shard in shards.iter() {
             let open = memory.add(&shard.state.read().head);
             if shard.group.is_leader() {
                 windows.extend(open.into_iter().map(|w| (w.bytes, (shard.group.id(), w.start))));
             }
         }
-        let is_pressed = memory.used > self.options.pressure_bytes;
-        let relief = if is_pressed { memory.relief(self.options.pressure_bytes) } else { Some(0) };
+        let is_over_limit = memory.used > self.options.pressure_bytes;
+        let relief = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
         self.metrics.head_unrelieved.set(i64::from(relief.is_none()));
-        relief.map_or_else(BTreeSet::new, |wanted| largest(windows, memory.samples_with(wanted)))
+        relief.map_or_else(BTreeSet::new, |trigger| largest(windows, memory.sample_bytes_for(trigger)))
     }
 
     /// Whether the shard's epoch has been superseded.
@@ -178,11 +183,11 @@ impl Flusher {
     async fn report_empty(&self) -> Result<(), IngestError> {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_ended(s)) {
             let group = shard.group.id();
-            if !shard.state.read().is_over() || self.views.current().emptied.contains(&group) {
+            if !shard.state.read().is_drained() || self.views.current().emptied.contains(&group) {
                 continue;
             }
             match self.meta.propose(Command::Emptied(group)).await.map_err(IngestError::Meta)? {
-                Answer::Refused(refusal) => {
+                MetaReply::Refused(refusal) => {
                     tracing::warn!(shard = %shard.id, %refusal, "meta refused to retire an empty shard")
                 }
                 _ => tracing::info!(shard = %shard.id, group = group.0, "shard of an ended epoch is empty"),
@@ -208,15 +213,15 @@ impl Flusher {
 
     async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
         for start in starts {
-            self.decide(shard, close_entry(*start)).await?;
+            self.propose_step(shard, close_entry(*start)).await?;
             crash::point("flush-closed");
         }
         Ok(())
     }
 
-    async fn decide(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
-        let decided = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
-        decided.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
+    async fn propose_step(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
+        let committed = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
+        committed.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
         Ok(())
     }
 
@@ -243,28 +248,28 @@ impl Flusher {
     }
 
     async fn flush_window(&self, shard: &Arc<Shard>, window: ClosedWindow) -> Result<(), IngestError> {
-        if let Some(tables) = self.decided(shard, window.sequence).await? {
-            return self.note(shard, window, &tables).await;
+        if let Some(tables) = self.committed(shard, window.sequence).await? {
+            return self.propose_flushed(shard, window, &tables).await;
         }
         let began = self.clock.monotonic();
         // The applied entries of the window must be on this node's own disk before their block may exist elsewhere.
         let closed_by = shard.group.applied_index();
         while shard.group.flushed_index() < closed_by {
-            tokio::time::sleep(FLUSHED_POLL).await;
+            tokio::time::sleep(SYNC_POLL_INTERVAL).await;
         }
         let uploaded_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
         let snapshot = shard.state.read().head.window_series(window.start, window.generation);
         let (shard_id, epoch) = (shard.id, shard.epoch);
         let work = async move { build(snapshot, name, shard_id, epoch, window, uploaded_ms) };
-        let built = work::apart(work).await.map_err(|_| IngestError::Stopping)??;
+        let built = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
         // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);
         self.upload(&built, &schema).await?;
         crash::point("flush-uploaded");
         let versions = self.commit(shard, window, uploaded_ms, &built, schema).await?;
         crash::point("flush-committed");
-        self.note(shard, window, &versions).await?;
+        self.propose_flushed(shard, window, &versions).await?;
         let samples: u64 = built.iter().map(|b| b.samples).sum();
         let bytes: u64 = built.iter().flat_map(|b| &b.files).map(|f| f.1.len() as u64).sum();
         self.metrics.flushed(samples, bytes, self.clock.monotonic().saturating_sub(began));
@@ -273,36 +278,36 @@ impl Flusher {
     }
 
     /// Returns the table versions if meta has already committed this flush, perhaps for a leader that has since died.
-    async fn decided(&self, shard: &Shard, sequence: u64) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
+    async fn committed(&self, shard: &Shard, sequence: u64) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
         self.meta.barrier().await?;
         let state = self.views.current();
-        let app = app_of(shard.epoch, shard.id);
+        let app = flush_app_id(shard.epoch, shard.id);
         if state.applications.get(&app).is_none_or(|last| *last < sequence) {
             return Ok(None);
         }
         let version = |(tenant, table): (&TenantId, &Arc<meta::Table>)| {
-            table.transactions.get(&app).map(|decided| (tenant.clone(), decided.version))
+            table.transactions.get(&app).map(|committed| (tenant.clone(), committed.version))
         };
         Ok(Some(state.tables.iter().filter_map(version).collect()))
     }
 
     /// Proposes `Flushed`, so that every replica drops the window.
-    async fn note(
+    async fn propose_flushed(
         &self,
         shard: &Shard,
         window: ClosedWindow,
         versions: &BTreeMap<TenantId, u64>,
     ) -> Result<(), IngestError> {
         let tables: Vec<(String, u64)> = versions.iter().map(|(t, v)| (t.as_str().to_owned(), *v)).collect();
-        self.decide(shard, flushed_entry(window.sequence, &tables)).await?;
+        self.propose_step(shard, flushed_entry(window.sequence, &tables)).await?;
         crash::point("flush-noted");
         Ok(())
     }
 
     /// Puts the files of blocks into the bucket.
-    pub(super) async fn upload(&self, built: &[Built], schema: &TableSchema) -> Result<(), IngestError> {
+    pub(super) async fn upload(&self, built: &[FlushBlock], schema: &TableSchema) -> Result<(), IngestError> {
         let mut files: Vec<(object_store::path::Path, Bytes)> = Vec::new();
-        for Built { tenant, files: block, .. } in built {
+        for FlushBlock { tenant, files: block, .. } in built {
             let dir = directory_for(&self.meta, schema, tenant).await.map_err(IngestError::Meta)?;
             files.extend(block.iter().map(|(add, bytes)| (add.file.key(&dir), bytes.clone())));
         }
@@ -311,7 +316,7 @@ impl Flusher {
             crash::point("flush-upload");
             Ok::<(), IngestError>(())
         });
-        stream::iter(puts).buffer_unordered(UPLOADS).try_collect().await
+        stream::iter(puts).buffer_unordered(UPLOAD_CONCURRENCY).try_collect().await
     }
 
     /// Commits the blocks through meta and returns the new table versions.
@@ -320,22 +325,22 @@ impl Flusher {
         shard: &Shard,
         window: ClosedWindow,
         uploaded_ms: i64,
-        built: &[Built],
+        built: &[FlushBlock],
         schema: TableSchema,
     ) -> Result<BTreeMap<TenantId, u64>, IngestError> {
         if built.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let app = app_of(shard.epoch, shard.id);
+        let app = flush_app_id(shard.epoch, shard.id);
         let mut commit = Commit::new(app, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
         for block in built {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);
         }
         match self.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
-            Answer::Committed(committed) => Ok(committed.versions.into_iter().collect()),
-            Answer::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
-            Answer::Done | Answer::Joined { .. } | Answer::Leased(_) => {
+            MetaReply::Committed(committed) => Ok(committed.versions.into_iter().collect()),
+            MetaReply::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
+            MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
                 Err(IngestError::Commit { shard: shard.id, reason: "meta returned no table versions".into() })
             }
         }

@@ -22,7 +22,7 @@ use crate::store::layout::DataFile;
 const RAW: &str = "raw";
 
 /// A tenant's block, ready to be uploaded.
-pub struct Built {
+pub struct FlushBlock {
     pub tenant: TenantId,
     /// Catalog entry and contents of each file.
     pub files: Vec<(AddFile, Bytes)>,
@@ -37,7 +37,7 @@ pub fn build(
     epoch: Epoch,
     window: ClosedWindow,
     modified_ms: i64,
-) -> Result<Vec<Built>, IngestError> {
+) -> Result<Vec<FlushBlock>, IngestError> {
     let mut built = Vec::with_capacity(snapshot.tenants.len());
     for part in snapshot.tenants {
         let tenant = part.tenant.clone();
@@ -55,7 +55,7 @@ pub fn build(
             samples: block.samples,
         };
         let samples = block.samples;
-        built.push(Built { tenant, files: files_of(block, &tags, modified_ms), samples });
+        built.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });
     }
     Ok(built)
 }

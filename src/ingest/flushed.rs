@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use super::Ingest;
 use super::outcome::{Reason, WriteOutcome};
-use super::stored::Stored;
+use super::stored::StoredValues;
 use crate::error::{Error, Kind};
 use crate::model::{Batch, Labels, TenantId};
 
 /// Requests with more series are not looked up.
-const MOST_SERIES: usize = 10_000;
+const MAX_LOOKUP_SERIES: usize = 10_000;
 /// Up to this many series are looked up directly. With more, the oldest sample is probed first.
-const FEW_SERIES: usize = 10;
+const MAX_DIRECT_LOOKUP_SERIES: usize = 10;
 /// Limits how long live samples wait for a slow or unavailable bucket.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Ingest {
     /// Whether any sample of the batch is at or before the horizon of the tenant's table.
-    pub(super) fn reaches_table(&self, tenant: &TenantId, batch: &Batch) -> bool {
+    pub(super) fn overlaps_table(&self, tenant: &TenantId, batch: &Batch) -> bool {
         let newest = self.stored.get().and_then(|stored| stored.newest_in_table(tenant));
         newest.is_some_and(|newest| batch.times().any(|t| t <= newest))
     }
@@ -32,10 +32,10 @@ impl Ingest {
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
         let old = batch.part(|t| t <= newest);
-        let why = match tokio::time::timeout(PATIENCE, self.stored_at(tenant, &old)).await {
-            Ok(Ok(stored)) => return stored.map(|stored| compared(batch, &stored)),
+        let why = match tokio::time::timeout(LOOKUP_TIMEOUT, self.stored_at(tenant, &old)).await {
+            Ok(Ok(stored)) => return stored.map(|stored| split_stored(batch, &stored)),
             Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("read timed out after {PATIENCE:?}"),
+            Err(_) => format!("read timed out after {LOOKUP_TIMEOUT:?}"),
         };
         tracing::debug!(tenant = tenant.as_str(), why, "skipping the duplicate check against stored samples");
         None
@@ -43,12 +43,12 @@ impl Ingest {
 
     /// Reads the stored values at the timestamps of `samples`. Returns `None` if there are none, or too many to look
     /// up. With many series, the oldest sample stands for all, because a request is retried in full.
-    pub(super) async fn stored_at(&self, tenant: &TenantId, samples: &Batch) -> Result<Option<Stored>, Error> {
+    pub(super) async fn stored_at(&self, tenant: &TenantId, samples: &Batch) -> Result<Option<StoredValues>, Error> {
         let (Some(stored), Some(oldest)) = (self.stored.get(), oldest_of(samples)) else { return Ok(None) };
-        if samples.series.len() > MOST_SERIES {
+        if samples.series.len() > MAX_LOOKUP_SERIES {
             return Ok(None);
         }
-        let is_small = samples.series.len() <= FEW_SERIES;
+        let is_small = samples.series.len() <= MAX_DIRECT_LOOKUP_SERIES;
         for part in [&oldest, samples].into_iter().skip(usize::from(is_small)) {
             match stored.read(tenant.clone(), part.clone()).await {
                 Ok(found) if found.0.values().all(|columns| columns.timestamps.is_empty()) => return Ok(None),
@@ -64,8 +64,8 @@ impl Ingest {
 }
 
 /// Returns the samples whose timestamps are not stored, and the outcome of the others.
-fn compared(batch: &Batch, stored: &Stored) -> (Batch, WriteOutcome) {
-    let (rest, other) = (stored.new_in(batch), stored.contradicting(batch));
+fn split_stored(batch: &Batch, stored: &StoredValues) -> (Batch, WriteOutcome) {
+    let (rest, other) = (stored.new_in(batch), stored.conflicting(batch));
     let known = |of: fn(&Batch) -> usize| (of(batch) - of(&rest) - of(&other)) as u64;
     let (samples, histograms) = (known(|b| b.samples.len()), known(|b| b.histograms.len()));
     let mut outcome = WriteOutcome { samples, histograms, ..WriteOutcome::default() };

@@ -34,16 +34,16 @@ pub struct Gate {
 }
 
 /// The in-flight bytes of an admitted request, released on drop.
-pub struct Pass<'a> {
+pub struct WritePermit<'a> {
     gate: &'a Gate,
     bytes: u64,
 }
 
-impl Pass<'_> {
+impl WritePermit<'_> {
     /// Reserves `bytes` more, once the decoded size is known.
     pub fn grow(&mut self, bytes: usize) -> Result<(), IngestError> {
         self.bytes += bytes as u64;
-        self.gate.take(bytes as u64, self.bytes)
+        self.gate.reserve(bytes as u64, self.bytes)
     }
 }
 
@@ -56,7 +56,7 @@ impl Gate {
 
     /// Whether heads may create series. Between their memory limit and a quarter above it, they accept only existing
     /// series, so that one tenant's cardinality explosion does not block the others.
-    pub fn takes_series(&self) -> bool {
+    pub fn accepts_new_series(&self) -> bool {
         self.head.load(Ordering::Relaxed) <= self.options.head_bytes
     }
 
@@ -65,8 +65,8 @@ impl Gate {
         self.head.store(head_bytes, Ordering::Relaxed);
         self.backlog.store(backlog_bytes, Ordering::Relaxed);
         let (heads, backlog) = (self.options.head_bytes, self.options.backlog_bytes);
-        announce(&self.over[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
-        announce(&self.over[1], (backlog_bytes, backlog), "flush.max_backlog_bytes", "all writes are refused");
+        log_limit_change(&self.over[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
+        log_limit_change(&self.over[1], (backlog_bytes, backlog), "flush.max_backlog_bytes", "all writes are refused");
     }
 
     /// Rejects all further requests.
@@ -75,7 +75,7 @@ impl Gate {
     }
 
     /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
-    pub fn enter(&self, bytes: usize) -> Result<Pass<'_>, IngestError> {
+    pub fn enter(&self, bytes: usize) -> Result<WritePermit<'_>, IngestError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(IngestError::Stopping);
         }
@@ -88,41 +88,41 @@ impl Gate {
             let limit = self.options.backlog_bytes;
             return self.refuse(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
         }
-        let pass = Pass { gate: self, bytes: bytes as u64 };
-        self.take(bytes as u64, bytes as u64)?;
-        Ok(pass)
+        let permit = WritePermit { gate: self, bytes: bytes as u64 };
+        self.reserve(bytes as u64, bytes as u64)?;
+        Ok(permit)
     }
 
     /// Adds `bytes` to the in-flight count. The permit must already include them in its `total`, so that they are
     /// released even if this fails.
-    fn take(&self, bytes: u64, all: u64) -> Result<(), IngestError> {
+    fn reserve(&self, bytes: u64, total: u64) -> Result<(), IngestError> {
         let held = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.metrics.inflight_bytes.set(held as i64);
         let limit = self.options.inflight_bytes;
         // A request is always admitted if no other is in flight: its size was limited when it was read.
-        if held > limit && held > all {
+        if held > limit && held > total {
             return self
                 .refuse(format!("in-flight requests would hold {held} bytes, write.max_inflight_bytes is {limit}"));
         }
         Ok(())
     }
 
-    fn refuse<T>(&self, what: String) -> Result<T, IngestError> {
+    fn refuse<T>(&self, message: String) -> Result<T, IngestError> {
         self.metrics.overloaded.inc();
-        Err(IngestError::Overloaded(what))
+        Err(IngestError::Overloaded(message))
     }
 }
 
 /// Logs once when usage exceeds a limit, and again when it falls to seven eighths of it.
-fn announce(known: &AtomicBool, (held, most): (u64, u64), setting: &str, effect: &str) {
-    if held > most && !known.swap(true, Ordering::Relaxed) {
+fn log_limit_change(is_over: &AtomicBool, (held, most): (u64, u64), setting: &str, effect: &str) {
+    if held > most && !is_over.swap(true, Ordering::Relaxed) {
         tracing::warn!(held, most, setting, effect, "the node is over a capacity limit");
-    } else if held <= most / 8 * 7 && known.swap(false, Ordering::Relaxed) {
+    } else if held <= most / 8 * 7 && is_over.swap(false, Ordering::Relaxed) {
         tracing::info!(held, most, setting, "the node is back under a capacity limit");
     }
 }
 
-impl Drop for Pass<'_> {
+impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
         let before = self.gate.inflight.fetch_sub(self.bytes, Ordering::Relaxed);
         self.gate.metrics.inflight_bytes.set(before.saturating_sub(self.bytes) as i64);
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_does_not_fit_and_makes_room_again() {
+    fn limits_and_releases_inflight_bytes() {
         let gate = gate();
         let mut first = gate.enter(200).unwrap();
         first.grow(600).unwrap();
@@ -160,11 +160,11 @@ mod tests {
         gate.observe(126, 0);
         assert!(gate.enter(1).is_err());
         gate.observe(125, 0);
-        assert!(gate.enter(1).is_ok() && !gate.takes_series(), "existing series are still accepted");
+        assert!(gate.enter(1).is_ok() && !gate.accepts_new_series(), "existing series are still accepted");
         let over = || gate.over.each_ref().map(|over| over.load(Ordering::Relaxed));
         assert_eq!(over(), [true, false]);
         gate.observe(100, 51);
-        assert!(gate.takes_series());
+        assert!(gate.accepts_new_series());
         assert!(gate.enter(1).is_err());
         gate.observe(100, 50);
         assert!(gate.enter(1).is_ok());

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the packing of many histograms of one series (`chunk::histogram`).
 
-use super::codec::{Malformed, Reader, put_f64, put_varint, put_zigzag};
+use super::codec::{ByteReader, Malformed, put_f64, put_varint, put_zigzag};
 use crate::model::{Histogram, ResetHint, Span};
 
 const INTEGER: u8 = 1;
@@ -33,7 +33,7 @@ fn put_count(buf: &mut Vec<u8>, integer: bool, count: f64) {
     if integer { put_varint(buf, count as u64) } else { put_f64(buf, count) }
 }
 
-pub fn read_histogram(r: &mut Reader<'_>) -> Result<Histogram, Malformed> {
+pub fn read_histogram(r: &mut ByteReader<'_>) -> Result<Histogram, Malformed> {
     let flags = r.byte("histogram flags")?;
     let integer = flags & INTEGER != 0;
     let schema = i32::try_from(r.zigzag("schema")?).map_err(|_| r.malformed("schema"))?;
@@ -59,9 +59,9 @@ pub fn read_histogram(r: &mut Reader<'_>) -> Result<Histogram, Malformed> {
     })
 }
 
-fn read_side(r: &mut Reader<'_>, integer: bool) -> Result<(Vec<Span>, Vec<f64>), Malformed> {
+fn read_side(r: &mut ByteReader<'_>, integer: bool) -> Result<(Vec<Span>, Vec<f64>), Malformed> {
     let n = r.count("spans")?;
-    let span = |r: &mut Reader<'_>| {
+    let span = |r: &mut ByteReader<'_>| {
         let offset = i32::try_from(r.zigzag("span offset")?).map_err(|_| r.malformed("span offset"))?;
         let length = u32::try_from(r.varint("span length")?).map_err(|_| r.malformed("span length"))?;
         Ok(Span { offset, length })
@@ -72,6 +72,6 @@ fn read_side(r: &mut Reader<'_>, integer: bool) -> Result<(Vec<Span>, Vec<f64>),
     Ok((spans, counts))
 }
 
-fn read_count(r: &mut Reader<'_>, integer: bool) -> Result<f64, Malformed> {
+fn read_count(r: &mut ByteReader<'_>, integer: bool) -> Result<f64, Malformed> {
     if integer { Ok(r.varint("count")? as f64) } else { r.f64("count") }
 }

@@ -16,9 +16,9 @@ use super::admit::describe;
 use super::entry::{SectionBuilder, SeriesRef, with_lateness};
 use super::outcome::{Reason, WriteOutcome};
 use super::queue::AppendQueue;
-use super::reply::{Refused, SectionReply};
-use super::rooms::Rooms;
-use super::series_budget::{Reservation, Reserving, SeriesBudget};
+use super::reply::{RowRejection, SectionReply};
+use super::rooms::SeriesQuotas;
+use super::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
 use super::shard::SharedShard;
 use crate::meta::shard_of_group;
 use crate::model::time::format_duration_ms;
@@ -26,7 +26,7 @@ use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId};
 use crate::raft::Group;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
-const ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// A shard replica on this node.
 pub struct Shard {
@@ -40,7 +40,7 @@ pub struct Shard {
 
 /// A write request with the limits that its shards apply.
 #[derive(Clone, Copy)]
-pub struct Request<'a> {
+pub struct IngestRequest<'a> {
     pub tenant: &'a TenantId,
     pub batch: &'a Batch,
     /// How late samples may be, milliseconds.
@@ -50,15 +50,15 @@ pub struct Request<'a> {
     /// The tenant's series limit; 0 means unlimited.
     pub series_limit: u64,
     /// Grants cluster-wide quota for new series. If `None`, the limit applies to this node only.
-    pub rooms: Option<&'a Rooms>,
+    pub quotas: Option<&'a SeriesQuotas>,
     /// Whether there is memory for new series.
-    pub takes_series: bool,
+    pub accepts_new_series: bool,
     /// A stricter lateness limit for samples that are out of order within their series, milliseconds.
     pub in_order_ms: Option<i64>,
 }
 
 /// Maps a section row back to its series and sample in the batch.
-struct Owner {
+struct RowOrigin {
     series: u32,
     histogram: bool,
     t: i64,
@@ -75,36 +75,38 @@ impl Shard {
     /// Appends the given series and metadata rows of the request, and waits until they are durable.
     pub async fn append(
         &self,
-        request: Request<'_>,
+        request: IngestRequest<'_>,
         rows: &[u32],
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
-        if let Some((batch, mut outcome)) = self.in_order(request, rows) {
-            let request = Request { batch: &batch, in_order_ms: None, ..request };
+        if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows) {
+            let request = IngestRequest { batch: &batch, in_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
             outcome.merge(&Box::pin(self.append(request, &rows, &[])).await?);
             if !metadata.is_empty() {
-                outcome.merge(&Box::pin(self.append(Request { in_order_ms: None, ..request }, &[], metadata)).await?);
+                outcome.merge(
+                    &Box::pin(self.append(IngestRequest { in_order_ms: None, ..request }, &[], metadata)).await?,
+                );
             }
             return Ok(outcome);
         }
         let out_of_order_ms = self.lateness(request.tenant, request.out_of_order_ms);
-        let request = Request { out_of_order_ms, ..request };
+        let request = IngestRequest { out_of_order_ms, ..request };
         let mut outcome = WriteOutcome::default();
         let mut pending: Vec<u32> = rows.to_vec();
         let mut metadata = metadata;
-        for attempt in 0..ATTEMPTS {
+        for attempt in 0..MAX_ATTEMPTS {
             pending = self.attempt(request, &pending, metadata, attempt > 0, &mut outcome).await?;
             metadata = &[];
             if pending.is_empty() {
                 return Ok(outcome);
             }
         }
-        Err(IngestError::Unsettled { shard: self.id, series: pending.len() })
+        Err(IngestError::SeriesRetired { shard: self.id, series: pending.len() })
     }
 
     /// Encodes the rows of series that exist in this replica as a log section. Returns `None` if there are none.
-    pub fn known_rows(&self, request: Request<'_>, rows: &[u32]) -> Option<KnownRows> {
+    pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<KnownRows> {
         let (kept, unknown) = self.resolve(request, rows, false);
         let mut section = SectionBuilder::for_floats(kept.len());
         put_rows(request, &kept, &mut section);
@@ -125,7 +127,7 @@ impl Shard {
 
     /// Rejects out-of-order samples beyond `in_order_ms`. Returns the remaining rows and the rejections, or `None` if
     /// nothing is rejected.
-    fn in_order(&self, request: Request<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
+    fn reject_out_of_order(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
         let (limit, batch) = (request.in_order_ms?, request.batch);
         let state = self.state.read();
         let tenant = state.head.tenant(request.tenant)?;
@@ -145,13 +147,13 @@ impl Shard {
         if refused.is_empty() {
             return None;
         }
-        let mine: HashSet<u64> = rows.iter().map(|row| batch.series[*row as usize].hash).collect();
+        let shard_hashes: HashSet<u64> = rows.iter().map(|row| batch.series[*row as usize].hash).collect();
         let keeps = |hash: u64, t: i64| refused.get(&hash).is_none_or(|late| !late.contains(&t));
         let mut outcome = WriteOutcome::default();
         let kept = batch.part_of(
-            |row, float| mine.contains(&row.hash) && keeps(row.hash, float.t),
-            |row, histogram| mine.contains(&row.hash) && keeps(row.hash, histogram.t),
-            |row, _| mine.contains(&row.hash),
+            |row, float| shard_hashes.contains(&row.hash) && keeps(row.hash, float.t),
+            |row, histogram| shard_hashes.contains(&row.hash) && keeps(row.hash, histogram.t),
+            |row, _| shard_hashes.contains(&row.hash),
         );
         for row in rows.iter().map(|row| &batch.series[*row as usize]) {
             let Some(late) = refused.get(&row.hash) else { continue };
@@ -175,7 +177,7 @@ impl Shard {
     /// Proposes once. Returns the series that must be proposed again with their labels.
     async fn attempt(
         &self,
-        request: Request<'_>,
+        request: IngestRequest<'_>,
         rows: &[u32],
         metadata: &[u32],
         by_labels: bool,
@@ -188,7 +190,7 @@ impl Shard {
             true => None,
             false => {
                 let known = self.returning(request, &unknown);
-                Some(make_room(request, (&unknown, &known), &mut section, &mut kept, outcome).await)
+                Some(reserve_new_series(request, (&unknown, &known), &mut section, &mut kept, outcome).await)
             }
         };
         put_rows(request, &kept, &mut section);
@@ -201,17 +203,17 @@ impl Shard {
         if let Some(reserved) = reserved {
             reserved.applied();
         }
-        Ok(settle(request, &kept, &reply, outcome))
+        Ok(tally_reply(request, &kept, &reply, outcome))
     }
 
     /// Rejects new series whose samples are all too late, because empty series would only use up quota. Also drops new
     /// series with only exemplars, which Prometheus sends separately from samples.
-    fn without_late(&self, request: Request<'_>, mut unknown: Vec<u32>, outcome: &mut WriteOutcome) -> Vec<u32> {
+    fn without_late(&self, request: IngestRequest<'_>, mut unknown: Vec<u32>, outcome: &mut WriteOutcome) -> Vec<u32> {
         if unknown.is_empty() {
             return unknown;
         }
         let newest = self.state.read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
-        let (oldest, mut made) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
+        let (oldest, mut created) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
         unknown.retain(|index| {
             let row = &request.batch.series[*index as usize];
             let floats = request.batch.samples_of(row).iter().map(|sample| sample.t);
@@ -223,23 +225,23 @@ impl Shard {
                 outcome.rejected.add(Reason::SampleTooOld, samples, || too_old(request, row, first));
             }
             if samples > 0 && !is_late {
-                made.insert(row.hash);
+                created.insert(row.hash);
             }
             samples == 0 || !is_late
         });
-        unknown.retain(|index| made.contains(&request.batch.series[*index as usize].hash));
+        unknown.retain(|index| created.contains(&request.batch.series[*index as usize].hash));
         unknown
     }
 
     /// Hashes of recently retired series, which still count towards the limit and need no new quota.
-    fn returning(&self, request: Request<'_>, unknown: &[u32]) -> HashSet<u64> {
+    fn returning(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
         let state = self.state.read();
         let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
-        hashes.filter(|hash| state.head.comes_back(request.tenant, *hash)).collect()
+        hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
     }
 
     /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
-    fn resolve(&self, request: Request<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
+    fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
         let (mut kept, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
         let state = self.state.read();
         let Some(tenant) = state.head.tenant(request.tenant).filter(|_| !by_labels) else {
@@ -269,15 +271,15 @@ pub struct KnownRows {
 
 impl KnownRows {
     /// Adds the leader's reply to `outcome`. Returns the rows that must be sent with their labels.
-    pub fn settle(self, request: Request<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
-        let mut rest = settle(request, &self.kept, reply, outcome);
+    pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
+        let mut rest = tally_reply(request, &self.kept, reply, outcome);
         rest.extend(self.unknown);
         rest
     }
 }
 
 /// Adds the rows' data to the section: floats in order, then histograms and exemplars.
-fn put_rows(request: Request<'_>, kept: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
+fn put_rows(request: IngestRequest<'_>, kept: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
     for (row, series) in kept {
         let row = &request.batch.series[*row as usize];
         request.batch.samples_of(row).iter().for_each(|s| section.float(*series, s));
@@ -290,14 +292,14 @@ fn put_rows(request: Request<'_>, kept: &[(u32, SeriesRef)], section: &mut Secti
 }
 
 /// Reserves quota for new series and declares them in the section. Cluster-wide quota comes from the coordinator.
-async fn make_room(
-    request: Request<'_>,
+async fn reserve_new_series(
+    request: IngestRequest<'_>,
     (unknown, known): (&[u32], &HashSet<u64>),
     section: &mut SectionBuilder,
     kept: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
-) -> Reservation {
-    if !request.takes_series {
+) -> SeriesReservation {
+    if !request.accepts_new_series {
         // Series that a flush just retired do not count as new.
         let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
         let (back, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
@@ -309,37 +311,37 @@ async fn make_room(
                 format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
             });
         }
-        return name_new(request, request.budget.reserve(0), (&back, known), section, kept, outcome);
+        return declare_new_series(request, request.budget.reserve(0), (&back, known), section, kept, outcome);
     }
-    let Some(rooms) = request.rooms else {
-        let room = request.budget.reserve(request.series_limit);
-        return name_new(request, room, (unknown, known), section, kept, outcome);
+    let Some(quotas) = request.quotas else {
+        let guard = request.budget.reserve(request.series_limit);
+        return declare_new_series(request, guard, (unknown, known), section, kept, outcome);
     };
-    let _turn = request.budget.turn().await;
+    let _quota_lock = request.budget.quota_lock().await;
     let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
     let hashes = hashes.filter(|hash| !known.contains(hash));
-    let grant = rooms.grant(request.tenant, request.series_limit, request.budget.unreserved(hashes)).await;
-    name_new(request, request.budget.reserve_granted(grant), (unknown, known), section, kept, outcome)
+    let grant = quotas.grant(request.tenant, request.series_limit, request.budget.unreserved(hashes)).await;
+    declare_new_series(request, request.budget.reserve_granted(grant), (unknown, known), section, kept, outcome)
 }
 
 /// Reserves each new series and declares it in the section. Series over the limit are rejected.
-fn name_new(
-    request: Request<'_>,
-    mut room: Reserving<'_>,
+fn declare_new_series(
+    request: IngestRequest<'_>,
+    mut guard: ReserveGuard<'_>,
     (unknown, known): (&[u32], &HashSet<u64>),
     section: &mut SectionBuilder,
     kept: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
-) -> Reservation {
+) -> SeriesReservation {
     let labels = |index: u32| request.batch.labels_of(&request.batch.series[index as usize]);
     let mut named: HashMap<&str, Option<SeriesRef>> = HashMap::with_capacity(unknown.len());
     for index in unknown {
         let row = &request.batch.series[*index as usize];
-        let place = named.entry(labels(*index)).or_insert_with(|| {
-            let granted = known.contains(&row.hash) || room.take(row.hash);
+        let series_ref = named.entry(labels(*index)).or_insert_with(|| {
+            let granted = known.contains(&row.hash) || guard.take(row.hash);
             granted.then(|| section.new_series(row.hash, labels(*index)))
         });
-        match place {
+        match series_ref {
             Some(series) => kept.push((*index, *series)),
             None => {
                 let samples = (row.samples.len() + row.histograms.len()) as u64;
@@ -350,28 +352,28 @@ fn name_new(
             }
         }
     }
-    room.done()
+    guard.finish()
 }
 
 /// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
-fn settle(
-    request: Request<'_>,
+fn tally_reply(
+    request: IngestRequest<'_>,
     kept: &[(u32, SeriesRef)],
     reply: &SectionReply,
     outcome: &mut WriteOutcome,
 ) -> Vec<u32> {
-    let again = settle_rows(request, kept, &reply.refused, outcome);
-    let stored = kept.iter().filter(|(series, _)| again.binary_search(series).is_err());
+    let retry = tally_samples(request, kept, &reply.refused, outcome);
+    let stored = kept.iter().filter(|(series, _)| retry.binary_search(series).is_err());
     let sent: u64 = stored.map(|(series, _)| request.batch.series[*series as usize].exemplars.len() as u64).sum();
     outcome.exemplars += sent.saturating_sub(reply.dropped_exemplars);
-    again
+    retry
 }
 
 /// Like [`tally_reply`], without the exemplars.
-fn settle_rows(
-    request: Request<'_>,
+fn tally_samples(
+    request: IngestRequest<'_>,
     kept: &[(u32, SeriesRef)],
-    refused: &[(u32, Refused)],
+    refused: &[(u32, RowRejection)],
     outcome: &mut WriteOutcome,
 ) -> Vec<u32> {
     let batch = request.batch;
@@ -382,49 +384,51 @@ fn settle_rows(
     if refused.is_empty() {
         return Vec::new();
     }
-    let owners = owners(batch, kept);
-    let mut again = Vec::new();
-    for (row, why) in refused {
-        let Some(owner) = owners.get(*row as usize) else { continue };
-        let stored = if owner.histogram { &mut outcome.histograms } else { &mut outcome.samples };
+    let origins = origins(batch, kept);
+    let mut retry = Vec::new();
+    for (row, rejection) in refused {
+        let Some(origin) = origins.get(*row as usize) else { continue };
+        let stored = if origin.histogram { &mut outcome.histograms } else { &mut outcome.samples };
         *stored -= 1;
-        let reason = match why {
-            Refused::UnknownSeries => {
-                again.push(owner.series);
+        let reason = match rejection {
+            RowRejection::UnknownSeries => {
+                retry.push(origin.series);
                 continue;
             }
-            Refused::Conflict => Reason::NewValueForTimestamp,
-            Refused::TooOld => Reason::SampleTooOld,
-            Refused::NoRoom => Reason::TooManyWindows,
+            RowRejection::Conflict => Reason::NewValueForTimestamp,
+            RowRejection::TooOld => Reason::SampleTooOld,
+            RowRejection::TooManyWindows => Reason::TooManyWindows,
         };
         outcome.rejected.add(reason, 1, || {
-            let labels = show(batch.labels_of(&batch.series[owner.series as usize]));
-            match why {
-                Refused::Conflict => format!("another value is stored for this timestamp of {labels}: {}", owner.t),
-                Refused::NoRoom => format!("too many unflushed windows to accept {labels}, retry later"),
-                _ => too_old(request, &batch.series[owner.series as usize], owner.t),
+            let labels = show(batch.labels_of(&batch.series[origin.series as usize]));
+            match rejection {
+                RowRejection::Conflict => {
+                    format!("another value is stored for this timestamp of {labels}: {}", origin.t)
+                }
+                RowRejection::TooManyWindows => format!("too many unflushed windows to accept {labels}, retry later"),
+                _ => too_old(request, &batch.series[origin.series as usize], origin.t),
             }
         });
     }
-    again.sort_unstable();
-    again.dedup();
-    again
+    retry.sort_unstable();
+    retry.dedup();
+    retry
 }
 
 /// Rows in the order of the section: all floats, then all histograms.
-fn owners(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<Owner> {
+fn origins(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
     let of = |histogram: bool| {
         kept.iter().flat_map(move |(series, _)| {
             let row = &batch.series[*series as usize];
             let floats = batch.samples_of(row).iter().map(|sample| sample.t).filter(move |_| !histogram);
             let histograms = batch.histograms_of(row).iter().map(|sample| sample.t).filter(move |_| histogram);
-            floats.chain(histograms).map(move |t| Owner { series: *series, histogram, t })
+            floats.chain(histograms).map(move |t| RowOrigin { series: *series, histogram, t })
         })
     };
     of(false).chain(of(true)).collect()
 }
 
-fn too_old(request: Request<'_>, row: &SeriesRow, t: i64) -> String {
+fn too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
     let labels = show(request.batch.labels_of(row));
     let window = format_duration_ms(request.out_of_order_ms);
     format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")

@@ -15,7 +15,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 /// Why an attempt to deliver a shard's rows has to be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Setback {
+pub enum RetryReason {
     /// Another replica leads, or none.
     NotLeader,
     /// The replica cannot accept rows now.
@@ -30,12 +30,12 @@ pub enum Setback {
     StaleEpoch,
 }
 
-impl Setback {
+impl RetryReason {
     const ALL: [Self; 6] =
         [Self::NotLeader, Self::Unavailable, Self::Unknown, Self::Unreachable, Self::NoAnswer, Self::StaleEpoch];
 }
 
-impl EncodeLabelValue for Setback {
+impl EncodeLabelValue for RetryReason {
     fn encode(&self, encoder: &mut LabelValueEncoder) -> Result<(), std::fmt::Error> {
         let name = match self {
             Self::NotLeader => "not_leader",
@@ -50,8 +50,8 @@ impl EncodeLabelValue for Setback {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct SetbackLabel {
-    reason: Setback,
+struct RetryLabel {
+    reason: RetryReason,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -88,7 +88,7 @@ pub struct Metrics {
     pub forwarded_bytes: Counter,
     /// Samples dropped because their HA replica is not elected.
     pub ha_dropped: Counter,
-    retries: Family<SetbackLabel, Counter>,
+    retries: Family<RetryLabel, Counter>,
     flush_seconds: Histogram,
     flushed_samples: Counter,
     flushed_bytes: Counter,
@@ -149,7 +149,7 @@ impl Metrics {
         let help = "Bytes of rows sent to leaders on other nodes";
         registry.register("distributor_forwarded_bytes", help, m.forwarded_bytes.clone());
         // Create all series at zero, or `rate` would miss their first increments.
-        Setback::ALL.into_iter().for_each(|reason| drop(m.retries.get_or_create(&SetbackLabel { reason })));
+        RetryReason::ALL.into_iter().for_each(|reason| drop(m.retries.get_or_create(&RetryLabel { reason })));
         let help = "Retried attempts to deliver rows to a shard leader, by reason";
         registry.register("distributor_retries", help, m.retries.clone());
         registry.register("flushes", "Windows written to the bucket", m.flushes.clone());
@@ -166,8 +166,8 @@ impl Metrics {
     }
 
     /// Counts a delivery attempt that has to be retried.
-    pub fn setback(&self, reason: Setback) {
-        self.retries.get_or_create(&SetbackLabel { reason }).inc();
+    pub fn record_retry(&self, reason: RetryReason) {
+        self.retries.get_or_create(&RetryLabel { reason }).inc();
     }
 
     /// Counts a flushed window.

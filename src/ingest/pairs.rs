@@ -22,7 +22,7 @@ use crate::model::{Batch, TenantId};
 
 /// One sender of an HA pair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Replica {
+pub struct HaReplica {
     pub tenant: TenantId,
     /// Value of the cluster label.
     pub cluster: String,
@@ -31,15 +31,15 @@ pub struct Replica {
 }
 
 /// Tracks the elected replica of each HA cluster.
-pub trait Elections: Send + Sync {
+pub trait HaElections: Send + Sync {
     /// Records that a replica has just sent samples, and returns whether it is elected. A tenant may have at most
     /// `max_clusters` clusters.
-    fn is_elected(&self, replica: Replica, most: u64) -> BoxFuture<'_, Result<bool, Error>>;
+    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
 }
 
 /// Counts of rows dropped because their replica is not elected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Dropped {
+pub(super) struct HaDropCounts {
     pub(super) samples: u64,
     pub(super) histograms: u64,
     pub(super) exemplars: u64,
@@ -47,19 +47,19 @@ pub(super) struct Dropped {
 
 impl Ingest {
     /// Drops the series of non-elected replicas and strips the replica label from the others.
-    pub(super) async fn without_replicas(
+    pub(super) async fn deduplicate_ha(
         &self,
         tenant: &TenantId,
         batch: &mut Batch,
         limits: &Limits,
-    ) -> Result<Dropped, IngestError> {
-        let mut known: Vec<(Replica, bool)> = Vec::new();
+    ) -> Result<HaDropCounts, IngestError> {
+        let mut known: Vec<(HaReplica, bool)> = Vec::new();
         for row in &batch.series {
             let Some((cluster, name)) = replica_of(batch.labels_of(row), limits) else { continue };
             if known.iter().any(|(replica, _)| replica.cluster == cluster && replica.name == name) {
                 continue;
             }
-            let replica = Replica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
+            let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
             let elections = self.elections.get().ok_or(IngestError::NoShards)?;
             let is_elected = elections.is_elected(replica.clone(), limits.ha_max_clusters).await;
             known.push((replica, is_elected.map_err(IngestError::Election)?));
@@ -84,8 +84,8 @@ fn keep_elected(
     tenant: &TenantId,
     limits: &Limits,
     is_elected: impl Fn(&str, &str) -> bool,
-) -> Dropped {
-    let (seed, mut dropped) = (tenant_seed(tenant.as_str()), Dropped::default());
+) -> HaDropCounts {
+    let (seed, mut dropped) = (tenant_seed(tenant.as_str()), HaDropCounts::default());
     let Batch { labels, series, .. } = batch;
     series.retain_mut(|row| {
         let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
@@ -132,7 +132,7 @@ mod tests {
             batch.series.push(SeriesRow { labels, hash: 0, samples, histograms: 0..0, exemplars: 0..0 });
         }
         let dropped = keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
-        assert_eq!(dropped, Dropped { samples: 1, ..Dropped::default() });
+        assert_eq!(dropped, HaDropCounts { samples: 1, ..HaDropCounts::default() });
         let want = [named(&[("cluster", "c")]), named(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
         let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
         assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);

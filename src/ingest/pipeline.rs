@@ -18,19 +18,19 @@ use std::sync::{Arc, OnceLock};
 
 use super::IngestError;
 use super::admit::admit;
-use super::backfill::{live_from, reach_ms, reach_of_leaders_ms};
+use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
 use super::decode::{DecodeLimits, DecoderPool, Protocol};
 use super::distributor::Distributor;
 use super::flush::Flusher;
-use super::gate::{Gate, Pass};
+use super::gate::{Gate, WritePermit};
 use super::history::HistoryWriter;
-use super::ingester::Request;
+use super::ingester::IngestRequest;
 use super::metrics::Metrics;
 use super::outcome::{self, Reason, Rejections, WriteOutcome};
-use super::pairs::{Dropped, Elections};
-use super::rates::Rates;
-use super::rooms::Rooms;
-use super::senders::{ClockDoubt, SenderClocks};
+use super::pairs::{HaDropCounts, HaElections};
+use super::rates::RateLimiter;
+use super::rooms::SeriesQuotas;
+use super::senders::{SenderClockSkew, SenderClocks};
 use super::series_budget::SeriesBudgets;
 use super::stored::StoredSamples;
 use crate::config::{Limits, LiveConfig};
@@ -41,7 +41,7 @@ use crate::model::{Batch, TenantId};
 use crate::raft::GroupId;
 
 /// Maximum [`Batch::weight`] sent to the shards in one append.
-const MOST_AT_ONCE: usize = 250_000;
+const MAX_APPEND_WEIGHT: usize = 250_000;
 
 /// The entry point of a node's write path.
 pub struct Ingest {
@@ -53,14 +53,14 @@ pub struct Ingest {
     /// Reads stored samples. Set once the node can serve queries.
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
     /// The HA tracker. Set once rule evaluation has started.
-    pub elections: OnceLock<Arc<dyn Elections>>,
+    pub elections: OnceLock<Arc<dyn HaElections>>,
     pub gate: Gate,
     /// Per-tenant rate limits.
-    pub rates: Arc<Rates>,
+    pub rates: Arc<RateLimiter>,
     /// Compares the local clock with those of senders.
     pub senders: SenderClocks,
     /// Cluster-wide quota for new series.
-    pub rooms: Rooms,
+    pub quotas: SeriesQuotas,
     /// Per-tenant series counts on this node.
     pub budgets: SeriesBudgets,
     pub decoders: DecoderPool,
@@ -80,7 +80,7 @@ impl Ingest {
     /// Stores an admitted remote-write request. `sender` is the client's address, if known.
     pub async fn write(
         &self,
-        mut pass: Pass<'_>,
+        mut permit: WritePermit<'_>,
         sender: Option<IpAddr>,
         tenant: &TenantId,
         protocol: Protocol,
@@ -90,16 +90,16 @@ impl Ingest {
         self.rates.admit_request(tenant, &limits)?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let unpacked = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
-        pass.grow(unpacked.saturating_mul(2))?;
+        permit.grow(unpacked.saturating_mul(2))?;
         let mut decoder = self.decoders.take();
         decoder.decode(protocol, body, tenant, &self.decode_limits)?;
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
-        pass.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
+        permit.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
         let rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
         let dropped = match limits.accept_ha_samples {
-            true => Box::pin(self.without_replicas(tenant, &mut decoder.batch, &limits)).await?,
-            false => Dropped::default(),
+            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits)).await?,
+            false => HaDropCounts::default(),
         };
         let sent = decoder.batch.samples.len() + decoder.batch.histograms.len();
         self.rates.admit_samples(tenant, &limits, sent)?;
@@ -112,24 +112,24 @@ impl Ingest {
         Ok(outcome)
     }
 
-    pub(super) fn is_alone(&self) -> bool {
-        self.distributor.ways.views.current().nodes.len() == 1
+    pub(super) fn is_single_node(&self) -> bool {
+        self.distributor.context.views.current().nodes.len() == 1
     }
 
     /// In a single-node cluster, compares the local clock with the sender's. If the senders agree that the local clock
     /// is wrong, fails with a retryable error instead of rejecting their samples.
     fn compare_clock(&self, sender: Option<IpAddr>, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
-        let newest = sender.filter(|_| self.is_alone()).and_then(|sender| Some((sender, batch.times().max()?)));
+        let newest = sender.filter(|_| self.is_single_node()).and_then(|sender| Some((sender, batch.times().max()?)));
         let Some((sender, newest)) = newest else { return Ok(()) };
         let ahead_ms = newest.saturating_sub(self.clock.now_ms());
-        self.senders.note(sender, (newest, ahead_ms), self.clock.monotonic());
+        self.senders.record(sender, (newest, ahead_ms), self.clock.monotonic());
         if ahead_ms <= limits.creation_grace_period.as_millis() as i64 {
             return Ok(());
         }
-        let doubted =
-            |doubt: ClockDoubt| IngestError::ClockDoubted { senders: doubt.senders, seconds: doubt.ahead_ms / 1000 };
-        match self.senders.doubt(self.clock.monotonic()) {
-            Some(doubt) => Err(doubted(doubt)),
+        let skew_error =
+            |skew: SenderClockSkew| IngestError::ClockSkewed { senders: skew.senders, seconds: skew.ahead_ms / 1000 };
+        match self.senders.skew(self.clock.monotonic()) {
+            Some(skew) => Err(skew_error(skew)),
             None => {
                 self.senders.report(sender, ahead_ms, self.clock.monotonic());
                 Ok(())
@@ -146,13 +146,13 @@ impl Ingest {
     ) -> Result<WriteOutcome, IngestError> {
         let limits = &*self.config.limits_of(tenant);
         let (now, early) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
-        let times = (self.clock.latest_ms(), self.kept_from_ms(limits, now));
+        let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
         let oldest = admit(batch, limits, times, &mut rejected);
         if rejected.count(Reason::TooFarInFuture) > early && !self.clock.is_compared() {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
-        let mut outcome = match self.judges_late() && oldest < live_from(now, limits) {
+        let mut outcome = match self.checks_lateness() && oldest < live_from(now, limits) {
             true => self.backfill(tenant, batch, now).await?,
             false => self.append(tenant, batch).await?,
         };
@@ -168,34 +168,34 @@ impl Ingest {
 
     /// The oldest timestamp within retention at `now`. A clock that is not trusted to expire data rejects no samples
     /// either.
-    fn kept_from_ms(&self, limits: &Limits, now: i64) -> i64 {
-        let time = || self.distributor.ways.views.current().time.filter(|_| self.clock.is_compared());
-        let retention = limits.retention_ms().filter(|_| time().is_some_and(|time| time.is_settled(now)));
+    fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
+        let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_compared());
+        let retention = limits.retention_ms().filter(|_| time().is_some_and(|time| time.is_trusted(now)));
         retention.map_or(i64::MIN, |kept| now.saturating_sub(kept))
     }
 
     /// Whether the receiving node checks lateness. Until all nodes support that, they all leave it to the shards.
-    pub(super) fn judges_late(&self) -> bool {
-        self.distributor.ways.views.current().protocol_level() >= protocol::LATENESS
+    pub(super) fn checks_lateness(&self) -> bool {
+        self.distributor.context.views.current().protocol_level() >= protocol::LATENESS
     }
 
     /// The tenant's out-of-order window, if it is shorter than the lateness that in-order samples are always allowed.
     pub(super) fn in_order_ms(&self, limits: &Limits) -> Option<i64> {
         let window = limits.out_of_order_time_window.as_millis() as i64;
-        (self.judges_late() && window < reach_ms(limits)).then_some(window)
+        (self.checks_lateness() && window < max_lateness_ms(limits)).then_some(window)
     }
 
     /// The tenant's series limit: cluster-wide, or this node's share until all nodes support series quotas.
     pub(super) fn series_limit(&self, limits: &Limits) -> u64 {
         let limit = limits.max_global_series_per_user;
-        if self.judges_late() { limit } else { self.distributor.ways.share_of(limit) }
+        if self.checks_lateness() { limit } else { self.distributor.context.share_of(limit) }
     }
 
     /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
     /// entry blocks its shard for long.
     pub(super) async fn append(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
         // Boxed to keep the future of every append small.
-        if self.reaches_table(tenant, batch)
+        if self.overlaps_table(tenant, batch)
             && let Some((rest, mut outcome)) = Box::pin(self.without_flushed(tenant, batch)).await
         {
             outcome.merge(&self.append_all(tenant, &rest).await?);
@@ -205,30 +205,30 @@ impl Ingest {
     }
 
     async fn append_all(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        if batch.weight() <= MOST_AT_ONCE {
-            return self.append_at_once(tenant, batch).await;
+        if batch.weight() <= MAX_APPEND_WEIGHT {
+            return self.append_part(tenant, batch).await;
         }
         let mut outcome = WriteOutcome::default();
-        for part in batch.parts(MOST_AT_ONCE) {
-            outcome.merge(&self.append_at_once(tenant, &part).await?);
+        for part in batch.parts(MAX_APPEND_WEIGHT) {
+            outcome.merge(&self.append_part(tenant, &part).await?);
         }
         Ok(outcome)
     }
 
-    async fn append_at_once(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    async fn append_part(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let out_of_order_ms = match self.judges_late() {
-            true => reach_of_leaders_ms(limits),
+        let out_of_order_ms = match self.checks_lateness() {
+            true => leader_max_lateness_ms(limits),
             false => limits.out_of_order_time_window.as_millis() as i64,
         };
-        let request = Request {
+        let request = IngestRequest {
             tenant,
             batch,
             out_of_order_ms,
             budget: &self.budgets.of(tenant),
             series_limit: self.series_limit(limits),
-            rooms: self.judges_late().then_some(&self.rooms),
-            takes_series: self.gate.takes_series(),
+            quotas: self.checks_lateness().then_some(&self.quotas),
+            accepts_new_series: self.gate.accepts_new_series(),
             in_order_ms: self.in_order_ms(limits),
         };
         self.distributor.append(request).await
@@ -242,7 +242,7 @@ impl Ingest {
     /// Updates the gate and the metrics from the heads' statistics. Returns the bytes of all heads.
     pub fn observe(&self) -> u64 {
         let (mut series, mut samples, mut bytes, mut backlog) = (0, 0, 0, 0);
-        for shard in self.distributor.ways.shards.all().iter() {
+        for shard in self.distributor.context.shards.all().iter() {
             let state = shard.state.read();
             let stats = state.head.stats();
             series += stats.series;

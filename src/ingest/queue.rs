@@ -23,61 +23,61 @@ use crate::raft::Group;
 /// Maximum entries in flight for an unreplicated and a replicated shard. The former syncs one entry while it fills the
 /// next. The latter keeps filling until the previous entry completes, because an entry's messages to other nodes cost
 /// more than a few hundred samples.
-const IN_FLIGHT: [usize; 2] = [2, 1];
+const MAX_IN_FLIGHT: [usize; 2] = [2, 1];
 
 /// Minimum and maximum interval between entries of a replicated shard. Within these limits, it is twice the latency of
 /// the previous entry: slow entries indicate busy nodes, and fewer entries mean fewer messages
 /// (`docs/decisions/0004-gathering-under-load.md`).
-const GATHER: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
+const BATCH_INTERVAL: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
 
 /// Maximum section bytes per entry. A larger section gets an entry of its own.
-const ENTRY_BYTES: usize = 1 << 20;
+const MAX_ENTRY_BYTES: usize = 1 << 20;
 
 /// Sections queued per shard before callers have to wait.
-const QUEUED: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 
-type Answer = Result<SectionReply, IngestError>;
+type SectionResult = Result<SectionReply, IngestError>;
 
-struct Waiting {
+struct PendingSection {
     section: Vec<u8>,
-    answer: oneshot::Sender<Answer>,
+    result_tx: oneshot::Sender<SectionResult>,
 }
 
 /// The sending end of the queue.
 #[derive(Clone)]
 pub struct AppendQueue {
-    sender: mpsc::Sender<Waiting>,
+    sender: mpsc::Sender<PendingSection>,
 }
 
 impl AppendQueue {
     /// Starts the task that proposes to `group`; it ends when all senders are gone.
     pub fn start(group: Group) -> Self {
-        let (sender, receiver) = mpsc::channel(QUEUED);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run(group, receiver));
         Self { sender }
     }
 
     /// Proposes a section and waits until it is applied: then it is durable on a majority.
-    pub async fn append(&self, section: Vec<u8>) -> Answer {
-        let (answer, answered) = oneshot::channel();
-        self.sender.send(Waiting { section, answer }).await.map_err(|_| IngestError::Stopping)?;
-        answered.await.map_err(|_| IngestError::Stopping)?
+    pub async fn append(&self, section: Vec<u8>) -> SectionResult {
+        let (result_tx, result_rx) = oneshot::channel();
+        self.sender.send(PendingSection { section, result_tx }).await.map_err(|_| IngestError::Stopping)?;
+        result_rx.await.map_err(|_| IngestError::Stopping)?
     }
 }
 
 /// Sections collected for the next entry.
 #[derive(Default)]
-struct Gathered {
-    sections: Vec<Waiting>,
+struct SectionBatch {
+    sections: Vec<PendingSection>,
     bytes: usize,
     /// The first section that did not fit.
-    carried: Option<Waiting>,
+    carried: Option<PendingSection>,
 }
 
-impl Gathered {
-    fn push(&mut self, waiting: Waiting) {
+impl SectionBatch {
+    fn push(&mut self, waiting: PendingSection) {
         let bytes = self.bytes + waiting.section.len();
-        if bytes > ENTRY_BYTES && !self.sections.is_empty() {
+        if bytes > MAX_ENTRY_BYTES && !self.sections.is_empty() {
             self.carried = Some(waiting);
             return;
         }
@@ -86,11 +86,11 @@ impl Gathered {
     }
 
     fn is_full(&self) -> bool {
-        self.carried.is_some() || self.bytes >= ENTRY_BYTES
+        self.carried.is_some() || self.bytes >= MAX_ENTRY_BYTES
     }
 
     /// Takes the sections of one entry. A section that did not fit starts the next.
-    fn take(&mut self) -> Vec<Waiting> {
+    fn take(&mut self) -> Vec<PendingSection> {
         let carried = self.carried.take();
         let taken = std::mem::take(self).sections;
         carried.into_iter().for_each(|waiting| self.push(waiting));
@@ -98,9 +98,9 @@ impl Gathered {
     }
 }
 
-async fn run(group: Group, mut receiver: mpsc::Receiver<Waiting>) {
-    let mut under_way = FuturesUnordered::new();
-    let mut gathered = Gathered::default();
+async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
+    let mut in_flight = FuturesUnordered::new();
+    let mut gathered = SectionBatch::default();
     let pause = tokio::time::sleep(Duration::ZERO);
     tokio::pin!(pause);
     let (mut began, mut pausing, mut open) = (Instant::now(), false, true);
@@ -116,18 +116,18 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<Waiting>) {
             }
         }
         let gathers = pausing && open && !gathered.is_full();
-        if !gathered.sections.is_empty() && under_way.len() < IN_FLIGHT[usize::from(replicated)] && !gathers {
-            under_way.push(propose(&group, gathered.take()));
+        if !gathered.sections.is_empty() && in_flight.len() < MAX_IN_FLIGHT[usize::from(replicated)] && !gathers {
+            in_flight.push(propose(&group, gathered.take()));
             (began, pausing) = (Instant::now(), replicated);
-            pause.as_mut().reset(began + GATHER[0]);
+            pause.as_mut().reset(began + BATCH_INTERVAL[0]);
             continue;
         }
-        if !open && gathered.sections.is_empty() && under_way.is_empty() {
+        if !open && gathered.sections.is_empty() && in_flight.is_empty() {
             return;
         }
         tokio::select! {
-            Some(()) = under_way.next() => {
-                pause.as_mut().reset(began + (began.elapsed() * 2).clamp(GATHER[0], GATHER[1]));
+            Some(()) = in_flight.next() => {
+                pause.as_mut().reset(began + (began.elapsed() * 2).clamp(BATCH_INTERVAL[0], BATCH_INTERVAL[1]));
                 pausing = replicated;
             }
             () = &mut pause, if pausing => pausing = false,
@@ -139,10 +139,10 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<Waiting>) {
     }
 }
 
-async fn propose(group: &Group, batch: Vec<Waiting>) {
+async fn propose(group: &Group, batch: Vec<PendingSection>) {
     let entry = append_entry(batch.iter().map(|w| w.section.as_slice()));
     let outcome = match group.propose(entry).await {
-        Ok(applied) if applied.reply.is_empty() => Err(IngestError::Ended),
+        Ok(applied) if applied.reply.is_empty() => Err(IngestError::Sealed),
         Ok(applied) => read_append_reply(&applied.reply, batch.len()).map_err(IngestError::Reply),
         Err(e) => Err(IngestError::from(e)),
     };
@@ -150,12 +150,12 @@ async fn propose(group: &Group, batch: Vec<Waiting>) {
         Ok(replies) => {
             for (waiting, reply) in batch.into_iter().zip(replies) {
                 // The request may have been cancelled; its rows are stored regardless.
-                let _ = waiting.answer.send(Ok(reply));
+                let _ = waiting.result_tx.send(Ok(reply));
             }
         }
         Err(e) => {
             for waiting in batch {
-                let _ = waiting.answer.send(Err(e.clone()));
+                let _ = waiting.result_tx.send(Err(e.clone()));
             }
         }
     }

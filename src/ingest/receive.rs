@@ -7,13 +7,13 @@
 
 use std::sync::Arc;
 
-use super::answer::{failure, refusal, reply};
+use super::answer::{failure, response, rpc_failure};
 use super::codec::Malformed;
-use super::entry::check_known;
-use super::ingester::{Request, Shard};
+use super::entry::validate_forwarded;
+use super::ingester::{IngestRequest, Shard};
 use super::outcome::WriteOutcome;
 use super::reply::append_reply;
-use super::rows::{Rows, uncompressed_len, unpack};
+use super::rows::{ForwardedRows, uncompressed_len, unpack};
 use super::{Ingest, IngestError};
 use crate::meta::{ShardMap, shard_of_group};
 use crate::model::TenantId;
@@ -24,58 +24,58 @@ use crate::raft::{GroupId, Peer, RaftError};
 impl Ingest {
     /// Appends the rows of one shard that another node sends.
     pub async fn append_rows(&self, request: AppendRequest) -> AppendReply {
-        let taken = match request.rows.is_empty() {
-            true => self.take_section(&request).await,
-            false => self.take_rows(request).await.map(|outcome| reply(&outcome)),
+        let result = match request.rows.is_empty() {
+            true => self.receive_section(&request).await,
+            false => self.receive_rows(request).await.map(|outcome| response(&outcome)),
         };
-        match taken {
+        match result {
             Ok(reply) => reply,
             Err(failure) => AppendReply { failure: Some(failure), ..AppendReply::default() },
         }
     }
 
     /// Appends rows that the sender has already resolved to series ids.
-    async fn take_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
+    async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
         let (shard, _) = self.led_here(request)?;
-        let _pass = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
+        let _permit = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
         // A malformed section must not enter the log, where it would stop every replica.
-        check_known(&request.section).map_err(malformed)?;
-        let answered = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
-        Ok(AppendReply { section_reply: append_reply(&[answered]), ..AppendReply::default() })
+        validate_forwarded(&request.section).map_err(malformed)?;
+        let section_reply = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
+        Ok(AppendReply { section_reply: append_reply(&[section_reply]), ..AppendReply::default() })
     }
 
-    async fn take_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
+    async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
         let (shard, map) = self.led_here(&request)?;
         if !request.section.is_empty() {
-            return Err(refusal(Wire::Invalid, "the request contains both rows and a section".into()));
+            return Err(rpc_failure(Wire::Invalid, "the request contains both rows and a section".into()));
         }
-        let mut pass = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
+        let mut permit = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
         let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
-        pass.grow(uncompressed).map_err(|e| failure(&e))?;
+        permit.grow(uncompressed).map_err(|e| failure(&e))?;
         let bytes = unpack(request.rows, request.uncompressed_bytes).map_err(malformed)?;
-        let rows = Rows::read(&bytes).map_err(malformed)?;
-        pass.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
-        let tenant = TenantId::new(rows.tenant()).map_err(|e| refusal(Wire::Invalid, e))?;
+        let rows = ForwardedRows::read(&bytes).map_err(malformed)?;
+        permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
+        let tenant = TenantId::new(rows.tenant()).map_err(|e| rpc_failure(Wire::Invalid, e))?;
         let out_of_order_ms = rows.out_of_order_ms();
         let mut decoder = self.decoders.take();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let batch = &decoder.batch;
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
-            return Err(refusal(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
+            return Err(rpc_failure(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
         let (series_limit, in_order_ms) = (self.series_limit(limits), self.in_order_ms(limits));
-        let takes_series = self.gate.takes_series();
-        let rooms = self.judges_late().then_some(&self.rooms);
+        let takes_series = self.gate.accepts_new_series();
+        let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);
-        let request = Request {
+        let request = IngestRequest {
             tenant: &tenant,
             batch,
             out_of_order_ms,
             budget: &budget,
             series_limit,
-            rooms,
-            takes_series,
+            quotas,
+            accepts_new_series: takes_series,
             in_order_ms,
         };
         let all: Vec<u32> = (0..batch.series.len() as u32).collect();
@@ -87,22 +87,22 @@ impl Ingest {
     /// sealed.
     fn led_here(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
-        let no_replica = || refusal(Wire::NotFound, format!("no replica of {} here", group.name()));
+        let no_replica = || rpc_failure(Wire::NotFound, format!("no replica of {} here", group.name()));
         let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;
-        let state = self.distributor.ways.views.current();
+        let state = self.distributor.context.views.current();
         let newest = state.shard_map.epoch;
         let map = match state.epochs.iter().find(|map| map.epoch == epoch) {
             Some(map) => *map,
             None if epoch > newest => {
-                return Err(refusal(Wire::Unavailable, format!("this node is at epoch {newest}, not yet {epoch}")));
+                return Err(rpc_failure(Wire::Unavailable, format!("this node is at epoch {newest}, not yet {epoch}")));
             }
-            None => return Err(refusal(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
+            None => return Err(rpc_failure(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
         };
         if request.shards != map.shards {
-            let what = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
-            return Err(refusal(Wire::Invalid, what));
+            let message = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
+            return Err(rpc_failure(Wire::Invalid, message));
         }
-        let shard = self.distributor.ways.shards.get(group).ok_or_else(no_replica)?;
+        let shard = self.distributor.context.shards.get(group).ok_or_else(no_replica)?;
         if shard.group.is_leader() {
             return Ok((shard, map));
         }
@@ -112,7 +112,7 @@ impl Ingest {
 }
 
 fn malformed(e: Malformed) -> Failure {
-    refusal(Wire::Invalid, format!("decode forwarded rows: {e}"))
+    rpc_failure(Wire::Invalid, format!("decode forwarded rows: {e}"))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::head::{Head, WindowInfo, WindowState};
 
 /// Memory of the heads of a node.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct HeadMemory {
     pub(super) used: u64,
     /// Bytes that a flush of all open windows would free: their samples, and series that are not being written.
     freeable: u64,
@@ -19,7 +19,7 @@ pub(super) struct Memory {
     samples: u64,
 }
 
-impl Memory {
+impl HeadMemory {
     /// Adds a head to the totals and returns its open windows.
     pub(super) fn add(&mut self, head: &Head) -> Vec<WindowInfo> {
         let mut open = head.windows();
@@ -36,26 +36,26 @@ impl Memory {
 
     /// Bytes to free to bring the heads well below `pressure`, which is three quarters of their limit. Returns `None`
     /// if less than an eighth of the limit can be freed.
-    pub(super) fn relief(&self, pressure: u64) -> Option<u64> {
+    pub(super) fn bytes_to_free(&self, pressure: u64) -> Option<u64> {
         let eighth = pressure / 6;
-        let wanted = self.used.saturating_sub(eighth * 5);
-        (self.freeable >= eighth).then(|| wanted.min(self.freeable))
+        let target_bytes = self.used.saturating_sub(eighth * 5);
+        (self.freeable >= eighth).then(|| target_bytes.min(self.freeable))
     }
 
     /// Bytes of samples to flush in order to free `freed` bytes in total, since series are freed with their samples.
-    pub(super) fn samples_with(&self, freed: u64) -> u64 {
+    pub(super) fn sample_bytes_for(&self, freed: u64) -> u64 {
         freed / (self.freeable / self.samples.max(1)).max(1)
     }
 }
 
 /// Picks the largest windows until they add up to `target_bytes`.
-pub(super) fn largest<Window: Ord>(mut windows: Vec<(u64, Window)>, wanted: u64) -> BTreeSet<Window> {
+pub(super) fn largest<Window: Ord>(mut windows: Vec<(u64, Window)>, target_bytes: u64) -> BTreeSet<Window> {
     windows.sort_unstable_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
     let mut sum = 0;
     let more = windows.into_iter().take_while(|(bytes, _)| {
-        let is_wanted = sum < wanted;
+        let is_needed = sum < target_bytes;
         sum += bytes;
-        is_wanted
+        is_needed
     });
     more.map(|(_, window)| window).collect()
 }
@@ -92,17 +92,17 @@ mod tests {
             let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
             head.append_float(id, 1000, 0.5, 0, i64::MAX);
         }
-        let mut relief = || {
+        let mut bytes_to_free = || {
             head.count_active(|_| 20);
-            let mut memory = Memory::default();
+            let mut memory = HeadMemory::default();
             memory.add(&head);
-            memory.relief(memory.used / 4 * 3).is_some()
+            memory.bytes_to_free(memory.used / 4 * 3).is_some()
         };
-        assert_eq!([relief(), relief(), relief()], [false, true, true]);
+        assert_eq!([bytes_to_free(), bytes_to_free(), bytes_to_free()], [false, true, true]);
     }
 
     #[test]
-    fn flushes_for_want_of_memory_free_what_they_promise() {
+    fn early_flushes_free_the_estimated_memory() {
         let (mut flushes, mut unrelieved) = (0, 0);
         for seed in 0..6 {
             let rng = SeededRng::new(seed);
@@ -110,17 +110,17 @@ mod tests {
             let (pressure, mut head, mut in_vain) = (300_000, Head::new(HeadOptions::default(), 0), 0);
             for minute in 0..120 {
                 write(&mut head, minute, stay, replaced, every);
-                let mut memory = Memory::default();
+                let mut memory = HeadMemory::default();
                 let open = memory.add(&head);
                 if memory.used <= pressure {
                     continue;
                 }
-                let Some(promised) = memory.relief(pressure) else {
+                let Some(promised) = memory.bytes_to_free(pressure) else {
                     unrelieved += 1;
                     continue;
                 };
                 let windows = open.iter().map(|window| (window.bytes, window.start)).collect();
-                for start in largest(windows, memory.samples_with(promised)) {
+                for start in largest(windows, memory.sample_bytes_for(promised)) {
                     let generation = head.close(start).unwrap();
                     assert!(head.mark_flushed(start, generation));
                 }

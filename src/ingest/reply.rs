@@ -7,12 +7,12 @@
 
 use bytes::Bytes;
 
-use super::codec::{Malformed, Reader, put_varint};
+use super::codec::{ByteReader, Malformed, put_varint};
 
 /// Why `apply` did not store a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Refused {
+pub enum RowRejection {
     /// The series has another value at this timestamp.
     Conflict = 1,
     /// Further behind the tenant's newest sample than its out-of-order limit.
@@ -20,12 +20,12 @@ pub enum Refused {
     /// The id is not (or no longer) known: propose again with labels.
     UnknownSeries = 3,
     /// The shard holds too many windows: propose again later.
-    NoRoom = 4,
+    TooManyWindows = 4,
 }
 
-impl Refused {
+impl RowRejection {
     fn from_u8(n: u8) -> Option<Self> {
-        [Self::Conflict, Self::TooOld, Self::UnknownSeries, Self::NoRoom].into_iter().find(|r| *r as u8 == n)
+        [Self::Conflict, Self::TooOld, Self::UnknownSeries, Self::TooManyWindows].into_iter().find(|r| *r as u8 == n)
     }
 }
 
@@ -35,7 +35,7 @@ pub struct SectionReply {
     /// Series that were new to the shard.
     pub created: u64,
     /// Rows not stored, ascending.
-    pub refused: Vec<(u32, Refused)>,
+    pub refused: Vec<(u32, RowRejection)>,
     /// Exemplars not kept, because their series have newer ones.
     pub dropped_exemplars: u64,
 }
@@ -47,9 +47,9 @@ pub fn append_reply(sections: &[SectionReply]) -> Bytes {
         put_varint(&mut out, section.created);
         put_varint(&mut out, section.refused.len() as u64);
         let mut last = 0;
-        for (row, why) in &section.refused {
+        for (row, rejection) in &section.refused {
             put_varint(&mut out, u64::from(row - last));
-            out.push(*why as u8);
+            out.push(*rejection as u8);
             last = *row;
         }
     }
@@ -62,7 +62,7 @@ pub fn append_reply(sections: &[SectionReply]) -> Bytes {
 
 /// Decodes the reply to an entry with `sections` sections.
 pub fn read_append_reply(bytes: &[u8], sections: usize) -> Result<Vec<SectionReply>, Malformed> {
-    let mut r = Reader::new(bytes);
+    let mut r = ByteReader::new(bytes);
     let mut replies = (0..sections)
         .map(|_| {
             let created = r.varint("created series")?;
@@ -70,8 +70,8 @@ pub fn read_append_reply(bytes: &[u8], sections: usize) -> Result<Vec<SectionRep
             let mut last = 0u64;
             let mut row = || {
                 last += r.varint("row")?;
-                let why = Refused::from_u8(r.byte("reason")?).ok_or(r.malformed("reason"))?;
-                Ok((u32::try_from(last).map_err(|_| r.malformed("row"))?, why))
+                let rejection = RowRejection::from_u8(r.byte("reason")?).ok_or(r.malformed("reason"))?;
+                Ok((u32::try_from(last).map_err(|_| r.malformed("row"))?, rejection))
             };
             Ok(SectionReply {
                 created,
@@ -99,7 +99,11 @@ mod tests {
             SectionReply::default(),
             SectionReply {
                 created: 300,
-                refused: vec![(0, Refused::Conflict), (7, Refused::TooOld), (900, Refused::UnknownSeries)],
+                refused: vec![
+                    (0, RowRejection::Conflict),
+                    (7, RowRejection::TooOld),
+                    (900, RowRejection::UnknownSeries),
+                ],
                 dropped_exemplars: 0,
             },
         ];

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::IngestError;
-use super::codec::{Malformed, Reader, put_varint};
+use super::codec::{ByteReader, Malformed, put_varint};
 use super::entry::{Section, SectionBuilder, SeriesRef};
-use super::ingester::Request;
+use super::ingester::IngestRequest;
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
 use crate::peers::MESSAGE_BYTES;
@@ -24,13 +24,13 @@ use crate::raft::{GroupId, RaftError};
 
 const VERSION: u8 = 1;
 /// Limit on the uncompressed rows, and separately on their expanded labels.
-const MOST_BYTES: usize = 128 << 20;
+const MAX_BYTES: usize = 128 << 20;
 /// Smaller payloads are sent uncompressed.
-const COMPRESS_FROM: usize = 4 << 10;
+const MIN_COMPRESS_BYTES: usize = 4 << 10;
 /// Higher levels are slower than the network between nodes.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 /// Bytes reserved for the other fields of the message.
-const ENVELOPE: usize = 1 << 10;
+const ENVELOPE_BYTES: usize = 1 << 10;
 
 thread_local! {
     // Reused, because creating a context costs as much as compressing a small request.
@@ -40,7 +40,7 @@ thread_local! {
 
 /// Encoded rows, ready to send.
 #[derive(Debug, Clone)]
-pub struct Packed {
+pub struct PackedRows {
     /// Compressed if that is shorter.
     pub bytes: Bytes,
     /// Length once uncompressed; 0 if not compressed.
@@ -48,22 +48,27 @@ pub struct Packed {
 }
 
 /// Encodes the given series and metadata rows of a request for `group`.
-pub fn pack(request: Request<'_>, group: GroupId, rows: &[u32], metadata: &[u32]) -> Result<Packed, IngestError> {
+pub fn pack(
+    request: IngestRequest<'_>,
+    group: GroupId,
+    rows: &[u32],
+    metadata: &[u32],
+) -> Result<PackedRows, IngestError> {
     let rows = encode(request, rows, metadata);
-    let compressed = (rows.len() >= COMPRESS_FROM).then(|| compress(&rows)).flatten();
+    let compressed = (rows.len() >= MIN_COMPRESS_BYTES).then(|| compress(&rows)).flatten();
     let uncompressed = compressed.as_ref().map_or(0, |_| rows.len() as u64);
     let too_large = |bytes, limit| Err(RaftError::TooLarge { group, bytes, limit }.into());
-    if rows.len() > MOST_BYTES {
-        return too_large(rows.len(), MOST_BYTES);
+    if rows.len() > MAX_BYTES {
+        return too_large(rows.len(), MAX_BYTES);
     }
     let bytes = Bytes::from(compressed.unwrap_or(rows));
-    match bytes.len() > MESSAGE_BYTES - ENVELOPE {
-        true => too_large(bytes.len(), MESSAGE_BYTES - ENVELOPE),
-        false => Ok(Packed { bytes, uncompressed }),
+    match bytes.len() > MESSAGE_BYTES - ENVELOPE_BYTES {
+        true => too_large(bytes.len(), MESSAGE_BYTES - ENVELOPE_BYTES),
+        false => Ok(PackedRows { bytes, uncompressed }),
     }
 }
 
-fn encode(request: Request<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
+fn encode(request: IngestRequest<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
     let batch = request.batch;
     let mut section = SectionBuilder::for_floats(rows.len());
     let (mut front, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);
@@ -95,22 +100,22 @@ fn compress(rows: &[u8]) -> Option<Vec<u8>> {
     COMPRESSOR.with_borrow_mut(|slot| {
         let zstd = match slot {
             Some(zstd) => zstd,
-            none => none.insert(Compressor::new(LEVEL).ok()?),
+            none => none.insert(Compressor::new(ZSTD_LEVEL).ok()?),
         };
         zstd.compress(rows).ok().filter(|compressed| compressed.len() < rows.len())
     })
 }
 
-const NOT_COMPRESSED_SO: Malformed = Malformed { what: "compressed rows", at: 0 };
+const BAD_COMPRESSION: Malformed = Malformed { what: "compressed rows", at: 0 };
 
 /// Validates the uncompressed length that a message declares.
 pub fn uncompressed_len(uncompressed: u64) -> Result<usize, Malformed> {
-    usize::try_from(uncompressed).ok().filter(|n| *n <= MOST_BYTES).ok_or(NOT_COMPRESSED_SO)
+    usize::try_from(uncompressed).ok().filter(|n| *n <= MAX_BYTES).ok_or(BAD_COMPRESSION)
 }
 
 /// Decompresses the rows of a message. The caller must have reserved the declared length.
 pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
-    let (length, malformed) = (uncompressed_len(uncompressed)?, NOT_COMPRESSED_SO);
+    let (length, malformed) = (uncompressed_len(uncompressed)?, BAD_COMPRESSION);
     if length == 0 {
         return Ok(bytes);
     }
@@ -127,21 +132,21 @@ pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
 }
 
 /// Forwarded rows whose header has been parsed.
-pub struct Rows<'a> {
+pub struct ForwardedRows<'a> {
     label_bytes: usize,
     count: usize,
-    front: Reader<'a>,
+    front: ByteReader<'a>,
     section: Section<'a>,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> ForwardedRows<'a> {
     /// Parses the header of uncompressed rows.
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let mut r = Reader::new(bytes);
+        let mut r = ByteReader::new(bytes);
         if r.byte("rows version")? != VERSION {
             return Err(r.malformed("rows version"));
         }
-        let label_bytes = usize::try_from(r.varint("label bytes")?).ok().filter(|n| *n <= MOST_BYTES);
+        let label_bytes = usize::try_from(r.varint("label bytes")?).ok().filter(|n| *n <= MAX_BYTES);
         let label_bytes = label_bytes.ok_or(r.malformed("label bytes"))?;
         let count = r.count("row count")?;
         let front = r.part("labels")?;
@@ -210,9 +215,9 @@ impl<'a> Rows<'a> {
     }
 }
 
-type Item<T> = Result<(SeriesRef, T), Malformed>;
+type DecodedRow<T> = Result<(SeriesRef, T), Malformed>;
 
-fn valid(item: Item<HistogramRow>) -> Item<HistogramRow> {
+fn valid(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow> {
     let (series, row) = item?;
     row.h.validate().map_err(|_| Malformed { what: "histogram", at: 0 })?;
     Ok((series, row))
@@ -221,8 +226,8 @@ fn valid(item: Item<HistogramRow>) -> Item<HistogramRow> {
 /// Appends items to `table` and records their ranges in `series`. The items must be in series order.
 fn fill<T>(
     series: &mut [SeriesRow],
-    place: fn(&mut SeriesRow) -> &mut Range<u32>,
-    items: impl Iterator<Item = Item<T>>,
+    range_of: fn(&mut SeriesRow) -> &mut Range<u32>,
+    items: impl Iterator<Item = DecodedRow<T>>,
     table: &mut Vec<T>,
 ) -> Result<(), Malformed> {
     let wrong = Malformed { what: "series of a row", at: 0 };
@@ -232,7 +237,7 @@ fn fill<T>(
         if last.is_some_and(|last| n < last) {
             return Err(wrong);
         }
-        let range = place(series.get_mut(n as usize).ok_or(wrong)?);
+        let range = range_of(series.get_mut(n as usize).ok_or(wrong)?);
         let at = table.len() as u32;
         if last != Some(n) {
             range.start = at;

@@ -13,22 +13,22 @@ use parking_lot::Mutex;
 use crate::env::CLOCK_TOLERANCE_MS;
 
 /// How long a sender's last request is taken into account.
-const FRESH: Duration = Duration::from_secs(300);
-const MOST: usize = 1000;
+const OBSERVATION_TTL: Duration = Duration::from_secs(300);
+const MAX_SENDERS: usize = 1000;
 /// Smaller offsets, ahead or behind, are ignored: senders batch their samples and catch up after delays.
-const AHEAD_MS: i64 = 60_000;
-const BEHIND_MS: i64 = 600_000;
+const MIN_AHEAD_MS: i64 = 60_000;
+const MIN_BEHIND_MS: i64 = 600_000;
 
 /// Minimum interval between warnings that a single sender is ahead.
-const SAID_EACH: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The newest sample of each sender, and the time of the last warning.
 #[derive(Debug, Default)]
-pub struct SenderClocks(Mutex<BTreeMap<IpAddr, Sent>>, Mutex<Option<Duration>>);
+pub struct SenderClocks(Mutex<BTreeMap<IpAddr, SenderObservation>>, Mutex<Option<Duration>>);
 
 /// The latest observation of one sender.
 #[derive(Debug, Clone, Copy)]
-struct Sent {
+struct SenderObservation {
     at: Duration,
     /// How far the newest sample of its last request was ahead of the local clock, milliseconds.
     ahead_ms: i64,
@@ -38,7 +38,7 @@ struct Sent {
 
 /// A clock offset on which all senders agree, which suggests that the local clock is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ClockDoubt {
+pub struct SenderClockSkew {
     /// How many senders agree.
     pub senders: usize,
     /// How far the senders are ahead of the local clock, milliseconds.
@@ -47,23 +47,23 @@ pub struct ClockDoubt {
 
 impl SenderClocks {
     /// Records a request's newest timestamp and its offset from the local clock. `now` is monotonic time.
-    pub fn note(&self, sender: IpAddr, (newest, ahead_ms): (i64, i64), now: Duration) {
+    pub fn record(&self, sender: IpAddr, (newest, ahead_ms): (i64, i64), now: Duration) {
         let mut senders = self.0.lock();
-        let is_fresh = |sent: &Sent| now.saturating_sub(sent.at) < FRESH;
-        if senders.len() >= MOST && !senders.contains_key(&sender) {
+        let is_fresh = |sent: &SenderObservation| now.saturating_sub(sent.at) < OBSERVATION_TTL;
+        if senders.len() >= MAX_SENDERS && !senders.contains_key(&sender) {
             senders.retain(|_, sent| is_fresh(sent));
-            if senders.len() >= MOST {
+            if senders.len() >= MAX_SENDERS {
                 return;
             }
         }
         let before = senders.get(&sender).filter(|sent| is_fresh(sent)).map_or(i64::MIN, |sent| sent.newest);
-        senders.insert(sender, Sent { at: now, ahead_ms, newest: newest.max(before) });
+        senders.insert(sender, SenderObservation { at: now, ahead_ms, newest: newest.max(before) });
     }
 
     /// Logs a rate-limited warning that a sender's samples are too new. Either clock may be the wrong one.
     pub fn report(&self, sender: IpAddr, ahead_ms: i64, now: Duration) {
         let mut last = self.1.lock();
-        if last.is_none_or(|last| now.saturating_sub(last) >= SAID_EACH) {
+        if last.is_none_or(|last| now.saturating_sub(last) >= WARNING_INTERVAL) {
             *last = Some(now);
             let ahead_s = ahead_ms / 1000;
             tracing::warn!(%sender, ahead_s, "samples rejected as too new: check the local and sender clocks");
@@ -73,18 +73,18 @@ impl SenderClocks {
     /// The newest timestamp recently received from any sender, milliseconds.
     pub fn newest(&self, now: Duration) -> Option<i64> {
         let senders = self.0.lock();
-        senders.values().filter(|sent| now.saturating_sub(sent.at) < FRESH).map(|sent| sent.newest).max()
+        senders.values().filter(|sent| now.saturating_sub(sent.at) < OBSERVATION_TTL).map(|sent| sent.newest).max()
     }
 
     /// Returns the skew if there are at least two recent senders and all are off by about the same amount.
-    pub fn doubt(&self, now: Duration) -> Option<ClockDoubt> {
+    pub fn skew(&self, now: Duration) -> Option<SenderClockSkew> {
         let senders = self.0.lock();
-        let fresh = senders.values().filter(|sent| now.saturating_sub(sent.at) < FRESH);
+        let fresh = senders.values().filter(|sent| now.saturating_sub(sent.at) < OBSERVATION_TTL);
         let ahead: Vec<i64> = fresh.map(|sent| sent.ahead_ms).collect();
-        let (least, most) = (ahead.iter().min().copied()?, ahead.iter().max().copied()?);
-        let agree = ahead.len() > 1 && most - least <= 2 * CLOCK_TOLERANCE_MS;
-        (agree && (least > AHEAD_MS || most < -BEHIND_MS))
-            .then_some(ClockDoubt { senders: ahead.len(), ahead_ms: (least + most) / 2 })
+        let (min, max) = (ahead.iter().min().copied()?, ahead.iter().max().copied()?);
+        let agree = ahead.len() > 1 && max - min <= 2 * CLOCK_TOLERANCE_MS;
+        (agree && (min > MIN_AHEAD_MS || max < -MIN_BEHIND_MS))
+            .then_some(SenderClockSkew { senders: ahead.len(), ahead_ms: (min + max) / 2 })
     }
 }
 
@@ -95,34 +95,34 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1000);
     const HOUR: i64 = 3_600_000;
 
-    fn doubt(ahead: &[i64]) -> Option<i64> {
+    fn skew(ahead: &[i64]) -> Option<i64> {
         let clocks = SenderClocks::default();
         for (host, ahead_ms) in (1..).zip(ahead) {
-            clocks.note(IpAddr::from([10, 0, 0, host]), (0, *ahead_ms), NOW);
+            clocks.record(IpAddr::from([10, 0, 0, host]), (0, *ahead_ms), NOW);
         }
-        clocks.doubt(NOW).map(|doubt| doubt.ahead_ms)
+        clocks.skew(NOW).map(|skew| skew.ahead_ms)
     }
 
     #[test]
     fn two_senders_that_agree_are_believed() {
-        assert_eq!(doubt(&[8 * HOUR, 8 * HOUR - 10_000]), Some(8 * HOUR - 5_000));
-        assert_eq!(doubt(&[-8 * HOUR, -8 * HOUR]), Some(-8 * HOUR));
-        assert_eq!(doubt(&[8 * HOUR]), None, "its own clock may be the wrong one");
-        assert_eq!(doubt(&[8 * HOUR, 0]), None);
-        assert_eq!(doubt(&[8 * HOUR, 8 * HOUR, 0]), None);
-        assert_eq!(doubt(&[8 * HOUR, 7 * HOUR]), None, "they do not agree");
-        assert_eq!(doubt(&[-30_000, -35_000]), None, "samples take a while");
+        assert_eq!(skew(&[8 * HOUR, 8 * HOUR - 10_000]), Some(8 * HOUR - 5_000));
+        assert_eq!(skew(&[-8 * HOUR, -8 * HOUR]), Some(-8 * HOUR));
+        assert_eq!(skew(&[8 * HOUR]), None, "its own clock may be the wrong one");
+        assert_eq!(skew(&[8 * HOUR, 0]), None);
+        assert_eq!(skew(&[8 * HOUR, 8 * HOUR, 0]), None);
+        assert_eq!(skew(&[8 * HOUR, 7 * HOUR]), None, "they do not agree");
+        assert_eq!(skew(&[-30_000, -35_000]), None, "samples take a while");
     }
 
     #[test]
-    fn a_sender_that_went_away_says_nothing_any_more() {
+    fn observations_of_idle_senders_expire() {
         let clocks = SenderClocks::default();
         for host in [1, 2] {
-            clocks.note(IpAddr::from([10, 0, 0, host]), (i64::from(host), HOUR), NOW * u32::from(host));
+            clocks.record(IpAddr::from([10, 0, 0, host]), (i64::from(host), HOUR), NOW * u32::from(host));
         }
-        assert!(clocks.doubt(NOW).is_some() && clocks.doubt(NOW * 2).is_none());
+        assert!(clocks.skew(NOW).is_some() && clocks.skew(NOW * 2).is_none());
         assert_eq!([1, 2, 3].map(|n| clocks.newest(NOW * n)), [Some(2), Some(2), None]);
-        clocks.note(IpAddr::from([10, 0, 0, 2]), (1, 0), NOW * 2);
+        clocks.record(IpAddr::from([10, 0, 0, 2]), (1, 0), NOW * 2);
         assert_eq!(clocks.newest(NOW * 2), Some(2), "earlier requests count too");
     }
 }

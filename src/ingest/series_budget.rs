@@ -14,19 +14,19 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use super::rooms::Grant;
+use super::rooms::QuotaGrant;
 use crate::model::TenantId;
 
 /// The series counts of one tenant.
 #[derive(Debug, Default)]
 pub struct SeriesBudget {
-    counts: Mutex<Counts>,
+    counts: Mutex<BudgetCounts>,
     /// Held during a quota request, so that the next request sees its reservations.
-    turn: tokio::sync::Mutex<()>,
+    quota_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct BudgetCounts {
     /// Series in the heads of this node's replicas.
     held: u64,
     /// Series that are granted but not applied yet: hash → number of requests that contain it. On a hash collision,
@@ -35,11 +35,11 @@ struct Counts {
     /// Number of the coordinator's last grant that these counts include.
     accounted: u64,
     /// Incremented whenever reserved series are applied.
-    settled: u64,
+    apply_count: u64,
 }
 
 /// Maximum attempts to get a consistent count while series are being applied.
-const COUNTS: usize = 16;
+const MAX_COUNT_ATTEMPTS: usize = 16;
 
 impl SeriesBudget {
     /// Number of held and reserved series.
@@ -54,14 +54,14 @@ impl SeriesBudget {
     }
 
     /// Locks the budget to reserve new series up to the tenant's `limit`; 0 means unlimited.
-    pub fn reserve(self: &Arc<Self>, limit: u64) -> Reserving<'_> {
+    pub fn reserve(self: &Arc<Self>, limit: u64) -> ReserveGuard<'_> {
         let limit = if limit == 0 { u64::MAX } else { limit };
-        Reserving { budget: self, counts: self.counts.lock(), limit, hashes: Vec::new() }
+        ReserveGuard { budget: self, counts: self.counts.lock(), limit, hashes: Vec::new() }
     }
 
     /// Waits until no other quota request of the tenant is in flight.
-    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.turn.lock().await
+    pub async fn quota_lock(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.quota_lock.lock().await
     }
 
     /// Number of distinct `hashes` that are not reserved yet.
@@ -73,28 +73,28 @@ impl SeriesBudget {
     /// Returns the reserved series plus `in_heads()`, and the number of the last grant included. If series are applied
     /// continuously, some may count twice, but none is missed.
     pub fn count(&self, in_heads: impl Fn() -> u64) -> (u64, u64) {
-        let on_their_way = || {
+        let read_reserved = || {
             let counts = self.counts.lock();
-            (counts.settled, counts.reserved.len() as u64, counts.accounted)
+            (counts.apply_count, counts.reserved.len() as u64, counts.accounted)
         };
-        let (mut settled, mut reserved, mut accounted) = on_their_way();
-        for _ in 1..COUNTS {
+        let (mut apply_count, mut reserved, mut accounted) = read_reserved();
+        for _ in 1..MAX_COUNT_ATTEMPTS {
             let held = in_heads();
-            let now = on_their_way();
-            if now.0 == settled {
+            let now = read_reserved();
+            if now.0 == apply_count {
                 return (reserved + held, accounted);
             }
-            (settled, reserved, accounted) = now;
+            (apply_count, reserved, accounted) = now;
         }
         (reserved + in_heads(), accounted)
     }
 
     /// Locks the budget to reserve the series that the quota coordinator granted.
-    pub fn reserve_granted(self: &Arc<Self>, grant: Grant) -> Reserving<'_> {
+    pub fn reserve_granted(self: &Arc<Self>, grant: QuotaGrant) -> ReserveGuard<'_> {
         let mut counts = self.counts.lock();
         counts.accounted = counts.accounted.max(grant.number);
         let limit = (counts.held + counts.reserved.len() as u64).saturating_add(grant.series);
-        Reserving { budget: self, counts, limit, hashes: Vec::new() }
+        ReserveGuard { budget: self, counts, limit, hashes: Vec::new() }
     }
 
     /// Records that a replica created `created` series, and releases the reservations of `hashes`, which now exist.
@@ -107,7 +107,7 @@ impl SeriesBudget {
             hashes.for_each(|hash| {
                 counts.reserved.remove(&hash);
             });
-            counts.settled += u64::from(counts.reserved.len() < reserved);
+            counts.apply_count += u64::from(counts.reserved.len() < reserved);
         }
     }
 
@@ -128,17 +128,17 @@ impl SeriesBudget {
 }
 
 /// Reserves series one at a time while holding the budget's lock.
-pub struct Reserving<'a> {
+pub struct ReserveGuard<'a> {
     budget: &'a Arc<SeriesBudget>,
-    counts: MutexGuard<'a, Counts>,
+    counts: MutexGuard<'a, BudgetCounts>,
     limit: u64,
     hashes: Vec<u64>,
 }
 
-impl Reserving<'_> {
+impl ReserveGuard<'_> {
     /// Reserves the series with this hash. Returns `false` if that would exceed the limit.
     pub fn take(&mut self, hash: u64) -> bool {
-        let Counts { held, reserved, .. } = &mut *self.counts;
+        let BudgetCounts { held, reserved, .. } = &mut *self.counts;
         let active = *held + reserved.len() as u64;
         match reserved.entry(hash) {
             Entry::Occupied(mut requests) => *requests.get_mut() += 1,
@@ -152,27 +152,27 @@ impl Reserving<'_> {
     }
 
     /// Unlocks the budget and returns the reservation.
-    pub fn done(self) -> Reservation {
-        Reservation { budget: Arc::clone(self.budget), hashes: self.hashes }
+    pub fn finish(self) -> SeriesReservation {
+        SeriesReservation { budget: Arc::clone(self.budget), hashes: self.hashes }
     }
 }
 
 /// Reserved series, released on drop unless they were [applied](Self::applied).
 #[derive(Debug)]
 #[must_use = "a dropped reservation releases its series"]
-pub struct Reservation {
+pub struct SeriesReservation {
     budget: Arc<SeriesBudget>,
     hashes: Vec<u64>,
 }
 
-impl Reservation {
+impl SeriesReservation {
     /// Marks the series as applied on this node, which has already counted them as held.
     pub fn applied(mut self) {
         self.hashes.clear();
     }
 }
 
-impl Drop for Reservation {
+impl Drop for SeriesReservation {
     fn drop(&mut self) {
         if self.hashes.is_empty() {
             return;
@@ -197,7 +197,7 @@ pub struct SeriesBudgets {
 }
 
 /// From this many tenants on, unused budgets are evicted whenever the map would have to grow.
-const FORGETS_FROM: usize = 1000;
+const EVICTION_THRESHOLD: usize = 1000;
 
 impl SeriesBudgets {
     /// The budget of `tenant`. Call it once per request.
@@ -207,7 +207,7 @@ impl SeriesBudgets {
         }
         let mut tenants = self.tenants.write();
         // Requests can name arbitrary tenants without storing anything.
-        if tenants.len() >= FORGETS_FROM && tenants.len() == tenants.capacity() {
+        if tenants.len() >= EVICTION_THRESHOLD && tenants.len() == tenants.capacity() {
             tenants.retain(|_, budget| Arc::strong_count(budget) > 1 || budget.active() > 0);
         }
         Arc::clone(tenants.entry(tenant.clone()).or_default())
@@ -221,14 +221,18 @@ mod tests {
     use super::*;
 
     /// Reserves `hashes` and returns how many were granted.
-    fn reserve(budget: &Arc<SeriesBudget>, hashes: impl IntoIterator<Item = u64>, limit: u64) -> (Reservation, usize) {
+    fn reserve(
+        budget: &Arc<SeriesBudget>,
+        hashes: impl IntoIterator<Item = u64>,
+        limit: u64,
+    ) -> (SeriesReservation, usize) {
         let mut reserving = budget.reserve(limit);
         let granted = hashes.into_iter().filter(|hash| reserving.take(*hash)).count();
-        (reserving.done(), granted)
+        (reserving.finish(), granted)
     }
 
     #[test]
-    fn grants_what_is_left_and_takes_back_what_was_not_used() {
+    fn grants_up_to_the_limit_and_releases_unused_reservations() {
         let budget = SeriesBudgets::default().of(&TenantId::anonymous());
         let (first, granted) = reserve(&budget, 0..7, 10);
         let (second, left) = reserve(&budget, 10..17, 10);
@@ -259,22 +263,22 @@ mod tests {
 
     #[test]
     fn a_series_that_is_applied_while_it_is_counted_counts_once() {
-        let (budget, asked) = (Arc::new(SeriesBudget::default()), AtomicU64::new(0));
-        let mut reserving = budget.reserve_granted(Grant { series: 2, number: 7 });
+        let (budget, calls) = (Arc::new(SeriesBudget::default()), AtomicU64::new(0));
+        let mut reserving = budget.reserve_granted(QuotaGrant { series: 2, number: 7 });
         assert!(reserving.take(1) && reserving.take(2));
-        let _room = reserving.done();
+        let _reservation = reserving.finish();
         let in_heads = || {
-            if asked.fetch_add(1, Ordering::Relaxed) == 0 {
+            if calls.fetch_add(1, Ordering::Relaxed) == 0 {
                 budget.applied(1, [1].into_iter());
             }
             1
         };
         assert_eq!(budget.count(in_heads), (2, 7));
-        assert_eq!(asked.into_inner(), 2);
+        assert_eq!(calls.into_inner(), 2);
     }
 
     #[test]
-    fn what_another_leader_made_counts_and_settles_what_is_reserved_here() {
+    fn series_from_another_leader_count_and_clear_local_reservations() {
         let budget = Arc::new(SeriesBudget::default());
         let (lost, _) = reserve(&budget, [1], 3);
         budget.applied(2, [1, 2].into_iter());
@@ -326,10 +330,10 @@ mod tests {
         let of = |name: String| budgets.of(&TenantId::new(&name).unwrap());
         of("stored".into()).add(3);
         let used = of("in-use".into());
-        for n in 0..50 * FORGETS_FROM {
+        for n in 0..50 * EVICTION_THRESHOLD {
             of(format!("made-up-{n}"));
         }
-        assert!(budgets.tenants.read().len() < 4 * FORGETS_FROM, "{}", budgets.tenants.read().len());
+        assert!(budgets.tenants.read().len() < 4 * EVICTION_THRESHOLD, "{}", budgets.tenants.read().len());
         assert_eq!(of("stored".into()).active(), 3);
         assert!(Arc::ptr_eq(&used, &of("in-use".into())));
     }

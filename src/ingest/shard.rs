@@ -21,18 +21,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::codec::{Malformed, Reader, put_str, put_varint, put_zigzag};
+use super::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use super::entry::{Command, Section, SeriesRef};
-use super::reply::{Refused, SectionReply, append_reply};
+use super::reply::{RowRejection, SectionReply, append_reply};
 use super::series_budget::SeriesBudgets;
 use crate::head::{Head, LateSamples, Verdict};
 use crate::model::{SeriesId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
-pub use remains::Remains;
+pub use remains::SalvagedShard;
 
 /// An id that no series has.
-const NOBODY: SeriesId = SeriesId(u32::MAX);
+const NO_SERIES: SeriesId = SeriesId(u32::MAX);
 
 /// A window that is closed and waits for its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -157,28 +157,28 @@ impl ShardState {
     }
 
     fn append(&mut self, section: &Section<'_>, budgets: &SeriesBudgets) -> Result<SectionReply, Malformed> {
-        self.append_of(section, budgets, SeriesId)
+        self.append_mapped(section, budgets, SeriesId)
     }
 
     /// Appends a section. `map_id` translates its series ids to ids in the head.
-    fn append_of(
+    fn append_mapped(
         &mut self,
         section: &Section<'_>,
         budgets: &SeriesBudgets,
-        known: impl Fn(u32) -> SeriesId,
+        map_id: impl Fn(u32) -> SeriesId,
     ) -> Result<SectionReply, Malformed> {
         let tenant = TenantId::new(section.tenant).map_err(|_| Malformed { what: "tenant", at: 0 })?;
-        let (made, created) = self.new_series(&tenant, section)?;
-        if !made.is_empty() {
+        let (ids, created) = self.new_series(&tenant, section)?;
+        if !ids.is_empty() {
             let hashes = section.new_series().filter_map(|series| series.ok().map(|(hash, _)| hash));
             budgets.of(&tenant).applied(created, hashes);
         }
         let id = |series: SeriesRef| match series {
-            SeriesRef::Known(id) => known(id),
+            SeriesRef::Known(id) => map_id(id),
             // An out-of-range index is treated as an unknown series.
-            SeriesRef::New(index) => made.get(index as usize).copied().unwrap_or(NOBODY),
+            SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
         };
-        let refused = self.take_samples(section, id)?;
+        let refused = self.append_samples(section, id)?;
         let mut dropped_exemplars = 0;
         for exemplar in section.exemplars() {
             let (series, e) = exemplar?;
@@ -192,37 +192,37 @@ impl ShardState {
     }
 
     /// Appends the floats, then the histograms of a section. Returns the rejected rows in ascending order.
-    fn take_samples(
+    fn append_samples(
         &mut self,
         section: &Section<'_>,
         id: impl Fn(SeriesRef) -> SeriesId,
-    ) -> Result<Vec<(u32, Refused)>, Malformed> {
+    ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
         let (mut refused, mut late, limit) = (Vec::new(), LateSamples::default(), section.out_of_order_ms);
-        let mut judge = |row: u32, verdict: Verdict| {
-            let why = match verdict {
+        let mut record = |row: u32, verdict: Verdict| {
+            let rejection = match verdict {
                 Verdict::Accepted | Verdict::Duplicate => return,
-                Verdict::Conflict => Refused::Conflict,
-                Verdict::TooOld => Refused::TooOld,
-                Verdict::UnknownSeries => Refused::UnknownSeries,
-                Verdict::NoRoom => Refused::NoRoom,
+                Verdict::Conflict => RowRejection::Conflict,
+                Verdict::TooOld => RowRejection::TooOld,
+                Verdict::UnknownSeries => RowRejection::UnknownSeries,
+                Verdict::TooManyWindows => RowRejection::TooManyWindows,
             };
-            refused.push((row, why));
+            refused.push((row, rejection));
         };
         let mut rows = 0..;
         for (float, row) in section.floats().zip(&mut rows) {
             let (series, sample) = float?;
-            if let Some(verdict) = self.head.take_float(id(series), &sample, limit, (row, &mut late)) {
-                judge(row, verdict);
+            if let Some(verdict) = self.head.append_float_row(id(series), &sample, limit, (row, &mut late)) {
+                record(row, verdict);
             }
         }
         for (histogram, row) in section.histograms().zip(&mut rows) {
             let (series, sample) = histogram?;
-            if let Some(verdict) = self.head.take_histogram(id(series), sample, limit, (row, &mut late)) {
-                judge(row, verdict);
+            if let Some(verdict) = self.head.append_histogram_row(id(series), sample, limit, (row, &mut late)) {
+                record(row, verdict);
             }
         }
-        self.head.settle(&mut late);
-        late.verdicts().iter().for_each(|(row, verdict)| judge(*row, *verdict));
+        self.head.apply_late(&mut late);
+        late.verdicts().iter().for_each(|(row, verdict)| record(*row, *verdict));
         refused.sort_unstable_by_key(|(row, _)| *row);
         Ok(refused)
     }
@@ -230,12 +230,12 @@ impl ShardState {
     /// Returns the ids of the section's declared series, and how many of them had to be created.
     fn new_series(&mut self, tenant: &TenantId, section: &Section<'_>) -> Result<(Vec<SeriesId>, u64), Malformed> {
         let before = self.series_of(tenant);
-        let made = section
+        let ids = section
             .new_series()
             .map(|s| s.map(|(hash, labels)| self.head.get_or_create(tenant, hash, labels)))
             .collect::<Result<Vec<SeriesId>, _>>()?;
-        let created = if made.is_empty() { 0 } else { self.series_of(tenant) - before };
-        Ok((made, created))
+        let created = if ids.is_empty() { 0 } else { self.series_of(tenant) - before };
+        Ok((ids, created))
     }
 
     /// Series of a tenant in this shard.
@@ -272,7 +272,7 @@ impl ShardState {
     }
 
     /// Whether the shard is sealed and all its samples are flushed.
-    pub fn is_over(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty()
     }
 
@@ -304,21 +304,21 @@ impl Ledger {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut r = Reader::new(bytes);
+        let mut r = ByteReader::new(bytes);
         let version = r.byte("ledger version")?;
         if !(1..=2).contains(&version) {
             return Err(r.malformed("ledger version"));
         }
         let (last_sequence, flushed) = (r.varint("sequence")?, r.varint("sequence")?);
         let n = r.count("windows")?;
-        let window = |r: &mut Reader<'_>| {
+        let window = |r: &mut ByteReader<'_>| {
             let (sequence, start) = (r.varint("sequence")?, r.zigzag("window start")?);
             let generation = u32::try_from(r.varint("generation")?).map_err(|_| r.malformed("generation"))?;
             Ok(ClosedWindow { sequence, start, generation })
         };
         let closed = (0..n).map(|_| window(&mut r)).collect::<Result<_, _>>()?;
         let n = r.count("tables")?;
-        let table = |r: &mut Reader<'_>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
+        let table = |r: &mut ByteReader<'_>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
         let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
         // Version 1 has no sealed flag.
         let sealed = version > 1 && r.byte("sealed")? != 0;

@@ -18,63 +18,63 @@ pub trait StoredSamples: Send + Sync {
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64>;
 
     /// Reads the stored values at the timestamps of `samples`.
-    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<Stored, Error>>;
+    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>>;
 }
 
 /// Stored samples by the hash of their series, ascending.
 #[derive(Debug, Default)]
-pub struct Stored(pub HashMap<u64, Columns>);
+pub struct StoredValues(pub HashMap<u64, Columns>);
 
 /// How a sample compares with the stored value at its timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Held {
+enum StoredMatch {
     Nothing,
     SameValue,
     OtherValue,
 }
 
-impl Stored {
-    fn float(&self, hash: u64, sample: &SampleRow) -> Held {
+impl StoredValues {
+    fn float(&self, hash: u64, sample: &SampleRow) -> StoredMatch {
         self.compare(hash, sample.t, |columns, at| {
             columns.histogram(at).is_none() && columns.values[at].to_bits() == sample.v.to_bits()
         })
     }
 
-    fn histogram(&self, hash: u64, sample: &HistogramRow) -> Held {
+    fn histogram(&self, hash: u64, sample: &HistogramRow) -> StoredMatch {
         self.compare(hash, sample.t, |columns, at| {
-            columns.histogram(at).is_some_and(|held| held.is_same_observation(&sample.h))
+            columns.histogram(at).is_some_and(|stored| stored.is_same_observation(&sample.h))
         })
     }
 
-    fn compare(&self, hash: u64, t: i64, is_same: impl Fn(&Columns, usize) -> bool) -> Held {
-        let held = self.0.get(&hash).and_then(|columns| Some((columns, columns.timestamps.binary_search(&t).ok()?)));
-        match held {
-            None => Held::Nothing,
-            Some((columns, at)) if is_same(columns, at) => Held::SameValue,
-            Some(_) => Held::OtherValue,
+    fn compare(&self, hash: u64, t: i64, is_same: impl Fn(&Columns, usize) -> bool) -> StoredMatch {
+        let stored = self.0.get(&hash).and_then(|columns| Some((columns, columns.timestamps.binary_search(&t).ok()?)));
+        match stored {
+            None => StoredMatch::Nothing,
+            Some((columns, at)) if is_same(columns, at) => StoredMatch::SameValue,
+            Some(_) => StoredMatch::OtherValue,
         }
     }
 
-    fn part(&self, samples: &Batch, is_wanted: impl Fn(Held) -> bool, exemplars: bool) -> Batch {
+    fn part(&self, samples: &Batch, keep: impl Fn(StoredMatch) -> bool, exemplars: bool) -> Batch {
         samples.part_of(
-            |row, float| is_wanted(self.float(row.hash, float)),
-            |row, histogram| is_wanted(self.histogram(row.hash, histogram)),
+            |row, float| keep(self.float(row.hash, float)),
+            |row, histogram| keep(self.histogram(row.hash, histogram)),
             |_, _| exemplars,
         )
     }
 
     /// The samples that are not stored with the same value.
     pub fn missing(&self, samples: &Batch) -> Batch {
-        self.part(samples, |held| held != Held::SameValue, false)
+        self.part(samples, |stored| stored != StoredMatch::SameValue, false)
     }
 
     /// The samples whose timestamp is stored with a different value.
-    pub fn contradicting(&self, samples: &Batch) -> Batch {
-        self.part(samples, |held| held == Held::OtherValue, false)
+    pub fn conflicting(&self, samples: &Batch) -> Batch {
+        self.part(samples, |stored| stored == StoredMatch::OtherValue, false)
     }
 
     /// The samples whose timestamp is not stored, plus all exemplars.
     pub fn new_in(&self, samples: &Batch) -> Batch {
-        self.part(samples, |held| held == Held::Nothing, true)
+        self.part(samples, |stored| stored == StoredMatch::Nothing, true)
     }
 }

@@ -18,7 +18,7 @@ use crate::raft::{GroupId, ReplicaId};
 
 /// Meta's reply to a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum MetaReply {
     /// The command took effect.
     Done,
     /// The commit is part of the listed table versions.
@@ -82,7 +82,7 @@ pub enum Refusal {
     UnknownNode(NodeId),
     /// Another node holds the lease, and it has not expired.
     #[error("node {0} holds the lease")]
-    Held(NodeId),
+    LeaseHeld(NodeId),
 }
 
 impl HasKind for Refusal {
@@ -94,14 +94,14 @@ impl HasKind for Refusal {
             | Self::Backlog(_)
             | Self::TableBacklog { .. }
             | Self::Stale(_)
-            | Self::Held(_) => Kind::Unavailable,
+            | Self::LeaseHeld(_) => Kind::Unavailable,
             Self::OtherCluster(_) | Self::Conflict(_) => Kind::Invalid,
             Self::UnknownNode(_) => Kind::NotFound,
         }
     }
 }
 
-impl Answer {
+impl MetaReply {
     pub fn encode(&self) -> Bytes {
         let mut w = Writer::default();
         w.number(VERSION);
@@ -118,16 +118,16 @@ impl Answer {
             Self::Refused(refusal) => {
                 w.number(3);
                 match refusal {
-                    Refusal::Invalid(why) => w.number(1).text(why),
+                    Refusal::Invalid(reason) => w.number(1).text(reason),
                     Refusal::NotInitialised => w.number(2),
                     Refusal::OtherCluster(id) => w.number(3).text(id),
                     Refusal::UploadTooOld(ms) => w.number(4).number(*ms),
                     Refusal::NotARepeat(tenant) => w.number(5).text(tenant),
                     Refusal::Backlog(bytes) => w.number(6).number(*bytes),
                     Refusal::Stale(group) => w.number(7).number(group.0),
-                    Refusal::Conflict(why) => w.number(8).text(why),
+                    Refusal::Conflict(reason) => w.number(8).text(reason),
                     Refusal::UnknownNode(node) => w.number(9).number(node.0),
-                    Refusal::Held(node) => w.number(10).number(node.0),
+                    Refusal::LeaseHeld(node) => w.number(10).number(node.0),
                     Refusal::TableBacklog { tenant, bytes } => w.number(11).text(tenant).number(*bytes),
                 };
             }
@@ -143,7 +143,7 @@ impl Answer {
 
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = open(bytes)?;
-        let answer = match r.number()? {
+        let reply = match r.number()? {
             1 => Self::Done,
             2 => {
                 let repeat = r.number()? != 0;
@@ -163,7 +163,7 @@ impl Answer {
                 7 => Refusal::Stale(GroupId(r.number()?)),
                 8 => Refusal::Conflict(r.text()?),
                 9 => Refusal::UnknownNode(NodeId(r.number()?)),
-                10 => Refusal::Held(NodeId(r.number()?)),
+                10 => Refusal::LeaseHeld(NodeId(r.number()?)),
                 11 => Refusal::TableBacklog { tenant: r.text()?, bytes: r.number()? },
                 code => return Err(Malformed::Unknown(code)),
             }),
@@ -172,6 +172,6 @@ impl Answer {
             kind => return Err(Malformed::Unknown(kind)),
         };
         r.end()?;
-        Ok(answer)
+        Ok(reply)
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::answer::{Answer, Refusal};
+use super::answer::{MetaReply, Refusal};
 use super::command::Command;
 use super::machine::Views;
 use crate::env::Clock;
@@ -27,14 +27,14 @@ use crate::proto::v1::{ProposeRequest, ReadIndexRequest};
 use crate::raft::{Group, GroupId, Members, RaftError, ReplicaId};
 
 /// For proposals: total wait for a leader, retry interval, and timeout of one request.
-const PATIENCE: Duration = Duration::from_secs(10);
-const RETRY: Duration = Duration::from_millis(50);
-const ANSWER: Duration = Duration::from_secs(10);
+const LEADER_WAIT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-const SIGN: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for fetching a group's members from its leader.
-const SAY: Duration = Duration::from_secs(2);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cloneable handle to meta.
 #[derive(Clone)]
@@ -50,14 +50,14 @@ pub struct Client {
 
 impl Client {
     /// Proposes a command and returns meta's reply.
-    pub async fn propose(&self, command: Command) -> Result<Answer, Error> {
+    pub async fn propose(&self, command: Command) -> Result<MetaReply, Error> {
         let reply = self.propose_entry(command.encode()).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        Answer::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode meta's reply: {e}")))
+        MetaReply::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode meta's reply: {e}")))
     }
 
     /// Proposes an encoded command and returns the encoded reply. Retries while meta has no leader.
     pub async fn propose_entry(&self, entry: Bytes) -> Result<Bytes, RaftError> {
-        let deadline = self.clock.monotonic() + PATIENCE;
+        let deadline = self.clock.monotonic() + LEADER_WAIT;
         loop {
             let refused = match self.propose_once(&entry).await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
@@ -66,7 +66,7 @@ impl Client {
             if self.clock.monotonic() >= deadline {
                 return Err(refused);
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -83,10 +83,11 @@ impl Client {
             reason: format!("request to its leader, replica {replica}, failed: {e}"),
         };
         let mut client = self.peers.client(peer.node).map_err(|e| unreachable(&e))?;
-        let asked = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
+        let request = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
         // A request that timed out may still take effect.
-        let answered = tokio::time::timeout(ANSWER, asked).await.map_err(|_| RaftError::Unknown { group })?;
-        let reply = answered.map_err(|status| unreachable(&status.message()))?.into_inner();
+        let response =
+            tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_| RaftError::Unknown { group })?;
+        let reply = response.map_err(|status| unreachable(&status.message()))?.into_inner();
         match reply.failure {
             Some(failure) => Err(RaftError::from_failure(group, failure)),
             None => Ok(reply.reply),
@@ -95,27 +96,27 @@ impl Client {
 
     /// Fetches a group's members from its leader; `None` if no leader responds. Tries the `local` replica first,
     /// because a node may be unable to reach its own advertised address.
-    pub async fn members_of(&self, group: GroupId, here: Option<Group>, nodes: BTreeSet<NodeId>) -> Option<Members> {
-        if let Some(here) = here
-            && let Some(members) = here.led_members().await
+    pub async fn members_of(&self, group: GroupId, local: Option<Group>, nodes: BTreeSet<NodeId>) -> Option<Members> {
+        if let Some(local) = local
+            && let Some(members) = local.members_if_leader().await
         {
             return Some(members);
         }
-        self.members_by(group, nodes).await
+        self.fetch_members(group, nodes).await
     }
 
     /// Fetches a group's members from `nodes`, following leader hints, since the group may not match its placement yet.
-    pub async fn members_by(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Option<Members> {
-        let mut ask: Vec<NodeId> = nodes.into_iter().collect();
-        let mut asked = BTreeSet::new();
-        while let Some(node) = ask.pop() {
-            let Some(mut client) = self.peers.client(node).ok().filter(|_| asked.insert(node)) else { continue };
-            let answer = client.read_index(ReadIndexRequest { group: group.0, want_members: true, replica: 0 });
-            let Ok(Ok(reply)) = tokio::time::timeout(SAY, answer).await else { continue };
+    pub async fn fetch_members(&self, group: GroupId, nodes: BTreeSet<NodeId>) -> Option<Members> {
+        let mut candidates: Vec<NodeId> = nodes.into_iter().collect();
+        let mut visited = BTreeSet::new();
+        while let Some(node) = candidates.pop() {
+            let Some(mut client) = self.peers.client(node).ok().filter(|_| visited.insert(node)) else { continue };
+            let response = client.read_index(ReadIndexRequest { group: group.0, want_members: true, replica: 0 });
+            let Ok(Ok(reply)) = tokio::time::timeout(MEMBERS_TIMEOUT, response).await else { continue };
             let reply = reply.into_inner();
             match reply.failure {
                 // The leader may be a replica that is being removed.
-                Some(failure) if failure.leader_node != 0 => ask.push(NodeId(failure.leader_node)),
+                Some(failure) if failure.leader_node != 0 => candidates.push(NodeId(failure.leader_node)),
                 Some(_) => {}
                 None => {
                     let mut members = Members::default();
@@ -134,29 +135,29 @@ impl Client {
     pub async fn leaderless(
         &self,
         groups: Vec<(GroupId, Option<Group>)>,
-        there: &BTreeSet<NodeId>,
+        reachable: &BTreeSet<NodeId>,
     ) -> BTreeSet<GroupId> {
-        let asked = groups.into_iter().map(|(group, here)| async move {
-            self.members_of(group, here, there.clone()).await.is_none().then_some(group)
+        let lookups = groups.into_iter().map(|(group, local)| async move {
+            self.members_of(group, local, reachable.clone()).await.is_none().then_some(group)
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(lookups).await.into_iter().flatten().collect()
     }
 
     /// Probes all nodes and returns those that respond, including this node.
-    pub async fn answering(&self) -> BTreeSet<NodeId> {
+    pub async fn reachable_nodes(&self) -> BTreeSet<NodeId> {
         let me = self.peers.me().map(|me| me.node);
         let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
-        let asked = nodes
-            .into_iter()
-            .map(|node| async move { (Some(node) == me || self.peers.answers(node, SIGN).await).then_some(node) });
-        join_all(asked).await.into_iter().flatten().collect()
+        let probes = nodes.into_iter().map(|node| async move {
+            (Some(node) == me || self.peers.is_reachable(node, PROBE_TIMEOUT).await).then_some(node)
+        });
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Describes the shards without a majority and their unreachable nodes; `None` if all shards have a majority.
-    pub async fn lack(&self) -> Option<String> {
-        let answering = self.answering().await;
+    pub async fn quorum_loss(&self) -> Option<String> {
+        let reachable_nodes = self.reachable_nodes().await;
         let state = self.views.current();
-        state.describe_lack(&state.without_majority(&answering), &answering)
+        state.describe_quorum_loss(&state.without_majority(&reachable_nodes), &reachable_nodes)
     }
 
     /// Whether `node` should stop retrying a rejected announcement. A member stays in the cluster even if the name it
@@ -164,21 +165,21 @@ impl Client {
     pub async fn is_final(&self, refusal: &Refusal, node: NodeId) -> bool {
         match refusal {
             // The local view may be stale.
-            Refusal::Conflict(_) => self.barrier().await.is_ok() && !self.views.current().has(node),
+            Refusal::Conflict(_) => self.barrier().await.is_ok() && !self.views.current().has_node(node),
             refusal => matches!(refusal.kind(), Kind::Invalid | Kind::NotFound),
         }
     }
 
     /// Waits until this node's views include every command that meta acknowledged before the call.
     pub async fn barrier(&self) -> Result<u64, RaftError> {
-        let deadline = self.clock.monotonic() + PATIENCE;
+        let deadline = self.clock.monotonic() + LEADER_WAIT;
         loop {
             match self.group.read_index().await {
                 // A voter that is being demoted to learner is briefly not a member.
                 Err(RaftError::NoSuchGroup { .. }) if self.clock.monotonic() < deadline => {
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                answer => return answer,
+                response => return response,
             }
         }
     }

@@ -101,7 +101,7 @@ impl Placement {
     }
 
     /// Describes why the placement is invalid, if it is.
-    pub(super) fn contradiction(&self, group: GroupId) -> Option<&'static str> {
+    pub(super) fn validation_error(&self, group: GroupId) -> Option<&'static str> {
         let all = self.replicas.len() + self.learners.len();
         let nodes: BTreeSet<NodeId> = self.replicas.values().chain(self.learners.values()).copied().collect();
         if self.replicas.is_empty() {

@@ -13,7 +13,7 @@ use crate::model::TenantId;
 pub enum Malformed {
     /// The input ends prematurely.
     #[error("unexpected end of input")]
-    CutOff,
+    Truncated,
     /// A number is longer than 64 bits.
     #[error("a number is too long")]
     Number,
@@ -24,7 +24,7 @@ pub enum Malformed {
     #[error("unknown kind or version {0}")]
     Unknown(u64),
     #[error("trailing bytes")]
-    LeftOver,
+    TrailingBytes,
     #[error("checksum does not match")]
     Checksum,
 }
@@ -76,7 +76,7 @@ impl Reader {
     pub fn number(&mut self) -> Result<u64, Malformed> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = self.0.try_get_u8().map_err(|_| Malformed::CutOff)?;
+            let byte = self.0.try_get_u8().map_err(|_| Malformed::Truncated)?;
             let part = u64::from(byte & 0x7f);
             if shift == 63 && part > 1 {
                 return Err(Malformed::Number);
@@ -108,7 +108,7 @@ impl Reader {
     /// Reads an item count. Each item takes at least one byte, so the count cannot exceed the remaining bytes.
     pub fn count(&mut self) -> Result<usize, Malformed> {
         let n = self.number()?;
-        if n > self.0.len() as u64 { Err(Malformed::CutOff) } else { Ok(n as usize) }
+        if n > self.0.len() as u64 { Err(Malformed::Truncated) } else { Ok(n as usize) }
     }
 
     /// See [`Writer::bytes`]; shares the buffer.
@@ -142,6 +142,6 @@ impl Reader {
 
     /// Checks that nothing is left.
     pub fn end(&self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed::LeftOver) }
+        if self.0.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
     }
 }

@@ -71,7 +71,7 @@ pub enum Command {
         /// The node that requests the lease.
         node: NodeId,
         /// The last renewal seen from an unresponsive holder, which loses the lease unless it has renewed since.
-        silent_since: Option<u64>,
+        expired_renewal: Option<u64>,
     },
     /// Releases a lease, provided that `fence` matches.
     Release {
@@ -80,13 +80,13 @@ pub enum Command {
         fence: u64,
     },
     /// Renews all leases of a node.
-    Pulse(NodeId),
+    RenewLeases(NodeId),
     /// Records that all initial members of these groups have started, so meta can stop tracking them.
-    Begun(Vec<GroupId>),
+    Bootstrapped(Vec<GroupId>),
     /// Creates the alerting group. Proposed only once every node supports it.
-    FoundAlerting(Placement),
+    CreateAlerting(Placement),
     /// Records the current time, in milliseconds.
-    NoteTime(i64),
+    RecordTime(i64),
     /// Sets the bucket's new URL.
     MoveBucket(String),
 }
@@ -224,25 +224,25 @@ impl Command {
             Self::Emptied(group) => {
                 w.number(11).number(group.0);
             }
-            Self::Lease { name, node, silent_since } => {
-                w.number(12).text(name).number(node.0).optional(*silent_since);
+            Self::Lease { name, node, expired_renewal } => {
+                w.number(12).text(name).number(node.0).optional(*expired_renewal);
             }
             Self::Release { name, fence } => {
                 w.number(13).text(name).number(*fence);
             }
-            Self::Pulse(node) => {
+            Self::RenewLeases(node) => {
                 w.number(14).number(node.0);
             }
-            Self::Begun(groups) => {
+            Self::Bootstrapped(groups) => {
                 w.number(15).number(groups.len() as u64);
                 for group in groups {
                     w.number(group.0);
                 }
             }
-            Self::FoundAlerting(placement) => {
+            Self::CreateAlerting(placement) => {
                 w.number(17).placement(placement);
             }
-            Self::NoteTime(now_ms) => {
+            Self::RecordTime(now_ms) => {
                 w.number(18).signed(*now_ms);
             }
             Self::MoveBucket(url) => {
@@ -279,13 +279,13 @@ impl Command {
                 Self::Reshard { epoch, shards: (0..r.count()?).map(|_| r.placement()).collect::<Result<_, _>>()? }
             }
             11 => Self::Emptied(GroupId(r.number()?)),
-            12 => Self::Lease { name: r.text()?, node: NodeId(r.number()?), silent_since: r.optional()? },
+            12 => Self::Lease { name: r.text()?, node: NodeId(r.number()?), expired_renewal: r.optional()? },
             13 => Self::Release { name: r.text()?, fence: r.number()? },
-            14 => Self::Pulse(NodeId(r.number()?)),
-            15 => Self::Begun((0..r.count()?).map(|_| r.number().map(GroupId)).collect::<Result<_, _>>()?),
+            14 => Self::RenewLeases(NodeId(r.number()?)),
+            15 => Self::Bootstrapped((0..r.count()?).map(|_| r.number().map(GroupId)).collect::<Result<_, _>>()?),
             16 => Self::Commit(decode_commit(&mut r, true)?),
-            17 => Self::FoundAlerting(r.placement()?),
-            18 => Self::NoteTime(r.signed()?),
+            17 => Self::CreateAlerting(r.placement()?),
+            18 => Self::RecordTime(r.signed()?),
             19 => Self::MoveBucket(r.text()?),
             kind => return Err(Malformed::Unknown(kind)),
         };

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 
-use super::answer::Answer;
+use super::answer::MetaReply;
 use super::command::Command;
 use super::machine::Views;
 use super::metrics::Metrics;
@@ -25,7 +25,7 @@ use super::upgrade;
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::TenantId;
-use crate::store::catalog::{TableSchema, Tables, Written, checkpoint, write_version};
+use crate::store::catalog::{TableSchema, Tables, VersionWrite, checkpoint, write_version};
 use crate::store::layout::TableDir;
 use crate::store::{self, Bucket};
 
@@ -33,10 +33,10 @@ use crate::store::{self, Bucket};
 const TABLES_IN_FLIGHT: usize = 8;
 
 /// How often a non-leader checks whether it has become the leader.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Initial and maximum delay after a failed round; the delay doubles each time.
-pub const WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+pub const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 /// Proposes an entry to meta and returns the reply.
 pub type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
@@ -52,9 +52,9 @@ pub struct Copier {
     /// The schema to which tables are upgraded.
     pub schema: TableSchema,
     /// Whether this node leads meta.
-    pub leads: Arc<dyn Fn() -> bool + Send + Sync>,
+    pub is_leader: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Initial and maximum delay after a failed round, see [`RETRY_BACKOFF`].
-    pub waits: (Duration, Duration),
+    pub backoff: (Duration, Duration),
     /// Measures the age of the backlog.
     pub clock: Arc<dyn Clock>,
     pub metrics: Metrics,
@@ -64,39 +64,39 @@ pub struct Copier {
 impl Copier {
     /// Copies until the state machine is gone or the future is dropped, which is safe at any point.
     pub async fn run(mut self) {
-        let mut wait = self.waits.0;
+        let mut wait = self.backoff.0;
         let mut caught_up = self.clock.monotonic();
         loop {
             let state = self.views.current();
             // Update the metrics before copying, because backups wait for the backlog to reach zero.
-            self.note_backlog(caught_up);
-            if state.backlog().0 > 0 && !(self.leads)() {
+            self.report_backlog(caught_up);
+            if state.backlog().0 > 0 && !(self.is_leader)() {
                 // Leadership changes are not signalled, so poll.
                 self.metrics.blocked.clear();
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
                 caught_up = self.clock.monotonic();
                 continue;
             }
-            if (self.leads)() && self.upgrade(&state).await {
+            if (self.is_leader)() && self.upgrade(&state).await {
                 continue;
             }
             if state.backlog().0 > 0 {
                 match self.round(&state).await {
-                    true => wait = self.waits.0,
+                    true => wait = self.backoff.0,
                     false => {
-                        self.note_backlog(caught_up);
+                        self.report_backlog(caught_up);
                         tokio::time::sleep(wait).await;
                         // One table that cannot be copied must not hold up the others.
                         let copied =
                             |state: &State| state.tables.values().filter_map(|table| table.copied).sum::<u64>();
-                        let goes_on = copied(&self.views.current()) > copied(&state);
-                        wait = if goes_on { self.waits.0 } else { (wait * 2).min(self.waits.1) };
+                        let made_progress = copied(&self.views.current()) > copied(&state);
+                        wait = if made_progress { self.backoff.0 } else { (wait * 2).min(self.backoff.1) };
                         continue;
                     }
                 }
             }
             caught_up = self.clock.monotonic();
-            self.note_backlog(caught_up);
+            self.report_backlog(caught_up);
             if self.views.changed().await.is_none() {
                 return;
             }
@@ -122,8 +122,8 @@ impl Copier {
             return complete;
         }
         let entry = Command::Copied(copied.clone()).encode();
-        match (self.propose)(entry).await.map(|answer| Answer::decode(&answer)) {
-            Ok(Ok(Answer::Done)) => {}
+        match (self.propose)(entry).await.map(|answer| MetaReply::decode(&answer)) {
+            Ok(Ok(MetaReply::Done)) => {}
             Ok(answer) => {
                 tracing::error!(?answer, "meta refused the copied table versions");
                 return false;
@@ -148,8 +148,8 @@ impl Copier {
         let schema = upgrade::schema_for(state, &self.schema);
         let Some(commit) = upgrade::next_commit(state, &schema, self.clock.now_ms()) else { return false };
         let tables = commit.tables.len();
-        match (self.propose)(Command::Commit(commit).encode()).await.map(|answer| Answer::decode(&answer)) {
-            Ok(Ok(Answer::Committed(committed))) if !committed.repeat => {
+        match (self.propose)(Command::Commit(commit).encode()).await.map(|answer| MetaReply::decode(&answer)) {
+            Ok(Ok(MetaReply::Committed(committed))) if !committed.repeat => {
                 tracing::info!(tables, schema = schema.version, "upgraded tables to the newest schema");
                 true
             }
@@ -169,7 +169,7 @@ impl Copier {
                 Ok(written) => {
                     reached = Some(version);
                     self.metrics.blocked(tenant, 0);
-                    if written == Written::Now {
+                    if written == VersionWrite::Created {
                         self.metrics.copied.inc();
                     }
                 }
@@ -194,12 +194,12 @@ impl Copier {
 
     /// Writes a checkpoint when the versions copied passed a multiple of [`checkpoint::EVERY`].
     async fn checkpoint_if_due(&self, dir: &TableDir, before: Option<u64>, reached: u64) {
-        let at = reached / checkpoint::EVERY * checkpoint::EVERY;
+        let at = reached / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
         if at == 0 || before >= Some(at) {
             return;
         }
         let written = async {
-            let snapshot = self.tables.exactly(dir, at).await?;
+            let snapshot = self.tables.at_exact(dir, at).await?;
             // A checkpoint would lose the record of which files another tool removed.
             match snapshot.foreign() {
                 Some(_) => Ok(false),
@@ -215,7 +215,7 @@ impl Copier {
         }
     }
 
-    fn note_backlog(&self, caught_up: Duration) {
+    fn report_backlog(&self, caught_up: Duration) {
         let (versions, bytes) = self.views.current().backlog();
         self.metrics.backlog_versions.set(versions as i64);
         self.metrics.backlog_bytes.set(bytes as i64);

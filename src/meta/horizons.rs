@@ -39,7 +39,7 @@ impl HorizonKeeper {
             }
             tokio::select! {
                 state = self.views.changed() => if state.is_none() { return },
-                () = self.tables.horizons().noted() => {}
+                () = self.tables.horizons().changed() => {}
             }
         }
     }

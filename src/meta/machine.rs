@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::answer::{Answer, Refusal};
+use super::answer::{MetaReply, Refusal};
 use super::codec::Malformed;
 use super::command::Command;
 use super::snapshot;
@@ -24,7 +24,7 @@ use crate::raft::{SnapshotWriter, StateMachine};
 const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;
 
 /// The replicated state behind [`StateMachine`].
-pub struct Machine {
+pub struct MetaMachine {
     state: Arc<State>,
     publish: watch::Sender<Arc<State>>,
 }
@@ -33,7 +33,7 @@ pub struct Machine {
 #[derive(Clone, Debug)]
 pub struct Views(watch::Receiver<Arc<State>>);
 
-impl Machine {
+impl MetaMachine {
     /// Creates an empty state machine and a handle to its published state.
     pub fn new() -> (Self, Views) {
         let state = Arc::new(State::default());
@@ -65,21 +65,21 @@ impl Views {
     }
 }
 
-impl StateMachine for Machine {
+impl StateMachine for MetaMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
         // The state is shared with readers, so this clones it. That is cheap: tables are shared, and entries arrive by
         // the minute, not per sample.
         let state = Arc::make_mut(&mut self.state);
         state.applied = index;
-        let answer = match Command::decode(entry) {
+        let reply = match Command::decode(entry) {
             Ok(command) => state.apply(command),
             Err(Malformed::Unknown(kind)) => {
                 panic!("entry {index} of meta is from a later release (kind {kind}): start this node with that release")
             }
-            Err(e) => Answer::Refused(Refusal::Invalid(e.to_string())),
+            Err(e) => MetaReply::Refused(Refusal::Invalid(e.to_string())),
         };
         self.publish.send_replace(self.state.clone());
-        answer.encode()
+        reply.encode()
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {

@@ -12,30 +12,30 @@ use crate::model::NodeId;
 use crate::raft::GroupId;
 
 /// Maximum number of nodes listed in a message.
-const NAMED: usize = 5;
+const MAX_LISTED_NODES: usize = 5;
 
 impl State {
     /// The shards that have no majority of replicas on `reachable` nodes.
-    pub fn without_majority(&self, answering: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
+    pub fn without_majority(&self, reachable: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
         let shards = self.groups.iter().filter(|(group, _)| group.shard().is_some() && !self.emptied.contains(group));
         let lacks = shards.filter(|(_, placement)| {
-            let there = placement.replicas.values().filter(|node| answering.contains(node)).count();
-            there * 2 <= placement.replicas.len()
+            let available = placement.replicas.values().filter(|node| reachable.contains(node)).count();
+            available * 2 <= placement.replicas.len()
         });
         lacks.map(|(group, _)| *group).collect()
     }
 
     /// Describes the shards in `lacking` and their unreachable nodes; `None` if `lacking` is empty.
-    pub fn describe_lack(&self, lacking: &BTreeSet<GroupId>, answering: &BTreeSet<NodeId>) -> Option<String> {
+    pub fn describe_quorum_loss(&self, lacking: &BTreeSet<GroupId>, reachable: &BTreeSet<NodeId>) -> Option<String> {
         let (first, more) = (lacking.first()?.name(), lacking.len() - 1);
         let placements = lacking.iter().filter_map(|group| self.groups.get(group));
         let nodes: BTreeSet<NodeId> = placements.flat_map(|placement| placement.voting_nodes()).collect();
-        let silent: Vec<String> = nodes.difference(answering).map(|node| self.name_of(*node)).collect();
-        let who = match silent.len().saturating_sub(NAMED) {
-            0 => silent.join(", "),
-            others => format!("{} and {others} others", silent[..NAMED].join(", ")),
+        let unreachable: Vec<String> = nodes.difference(reachable).map(|node| self.name_of(*node)).collect();
+        let who = match unreachable.len().saturating_sub(MAX_LISTED_NODES) {
+            0 => unreachable.join(", "),
+            others => format!("{} and {others} others", unreachable[..MAX_LISTED_NODES].join(", ")),
         };
-        let verb = if silent.len() == 1 { "does" } else { "do" };
+        let verb = if unreachable.len() == 1 { "does" } else { "do" };
         Some(match more {
             0 => format!("{first}: no majority of its replicas answers ({who} {verb} not)"),
             more => format!("{first} and {more} more: no majority of their replicas answers ({who} {verb} not)"),
@@ -71,21 +71,21 @@ mod tests {
         state
     }
 
-    fn said(placed: &[&[u64]], answering: &[u64]) -> Option<String> {
-        let (state, answering) = (state(placed), answering.iter().copied().map(NodeId).collect());
-        state.describe_lack(&state.without_majority(&answering), &answering)
+    fn describe(placed: &[&[u64]], reachable: &[u64]) -> Option<String> {
+        let (state, reachable) = (state(placed), reachable.iter().copied().map(NodeId).collect());
+        state.describe_quorum_loss(&state.without_majority(&reachable), &reachable)
     }
 
     #[test]
     fn a_shard_without_a_majority_is_named_with_the_nodes_that_do_not_answer() {
         let placed: [&[u64]; 3] = [&[1, 2, 4], &[1, 2, 3], &[2, 3, 4]];
-        assert_eq!(said(&placed, &[1, 2, 3, 4]), None);
-        assert_eq!(said(&placed, &[1, 2, 4]), None, "two of three are enough");
+        assert_eq!(describe(&placed, &[1, 2, 3, 4]), None);
+        assert_eq!(describe(&placed, &[1, 2, 4]), None, "two of three are enough");
         let one = "shard 1: no majority of its replicas answers (n2, n3 do not)";
-        assert_eq!(said(&placed[..2], &[1, 4]).as_deref(), Some(one));
+        assert_eq!(describe(&placed[..2], &[1, 4]).as_deref(), Some(one));
         let all = "shard 0 and 2 more: no majority of their replicas answers (n2, n3, n4 do not)";
-        assert_eq!(said(&placed, &[1]).as_deref(), Some(all));
+        assert_eq!(describe(&placed, &[1]).as_deref(), Some(all));
         let even = "shard 0: no majority of its replicas answers (n2 does not)";
-        assert_eq!(said(&[&[1, 2]], &[1]).as_deref(), Some(even), "one of two is no majority");
+        assert_eq!(describe(&[&[1, 2]], &[1]).as_deref(), Some(even), "one of two is no majority");
     }
 }

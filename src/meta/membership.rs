@@ -14,7 +14,7 @@ use crate::raft::{Members, ReplicaId};
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// The group matches its placement, or must wait for replicas to catch up.
     Nothing,
     AddLearner(ReplicaId, NodeId),
@@ -27,14 +27,14 @@ pub enum Step {
 /// Adapts a placement to the existing members. A voter on a desired node stays even if the placement names a new
 /// replica there: the placement moved away and back before the voter left, and a node has only one replica per group. A
 /// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
-pub fn attainable(wanted: &Placement, members: &Members) -> Placement {
+pub fn attainable(desired: &Placement, members: &Members) -> Placement {
     let stays = |node: &NodeId| {
         let on = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
         members.voters.iter().find(on).map(|(replica, _)| *replica)
     };
     let known = |(replica, node): (&ReplicaId, &NodeId)| (stays(node).unwrap_or(*replica), *node);
-    let preferred = wanted.preferred.map(|replica| wanted.replicas.get(&replica).and_then(stays).unwrap_or(replica));
-    let [replicas, learners] = [&wanted.replicas, &wanted.learners].map(|side| side.iter().map(known).collect());
+    let preferred = desired.preferred.map(|replica| desired.replicas.get(&replica).and_then(stays).unwrap_or(replica));
+    let [replicas, learners] = [&desired.replicas, &desired.learners].map(|side| side.iter().map(known).collect());
     Placement { replicas, learners, preferred }
 }
 
@@ -42,61 +42,65 @@ pub fn attainable(wanted: &Placement, members: &Members) -> Placement {
 /// describe replication from this leader. Leadership is transferred only to nodes that satisfy `may_lead`.
 pub fn next(
     members: &Members,
-    wanted: &Placement,
+    desired: &Placement,
     caught_up: &BTreeSet<ReplicaId>,
-    unheard: &BTreeSet<ReplicaId>,
+    never_responded: &BTreeSet<ReplicaId>,
     me: ReplicaId,
     may_lead: &dyn Fn(NodeId) -> bool,
-) -> Step {
+) -> MembershipStep {
     if !members.is_joint() && !members.voters.contains_key(&me) {
         // This replica was removed and leads only until that commits; the next leader continues.
-        return Step::Nothing;
+        return MembershipStep::Nothing;
     }
     // An initial member may never have started, and its node may run the newly placed replica instead. Adding the new
     // replica reveals which one exists, since only that one can catch up.
-    let mut heard = members.clone();
-    heard.voters.retain(|replica, _| *replica == me || !unheard.contains(replica));
-    let wanted = &attainable(wanted, &heard);
-    let close = |replica: &ReplicaId| *replica == me || caught_up.contains(replica);
+    let mut responsive = members.clone();
+    responsive.voters.retain(|replica, _| *replica == me || !never_responded.contains(replica));
+    let desired = &attainable(desired, &responsive);
+    let is_caught_up = |replica: &ReplicaId| *replica == me || caught_up.contains(replica);
     let present = |replica: &ReplicaId| members.voters.contains_key(replica) || members.learners.contains_key(replica);
-    let ready = !wanted.replicas.is_empty() && wanted.replicas.keys().all(|r| present(r) && close(r));
-    let voters: BTreeSet<ReplicaId> = wanted.replicas.keys().copied().collect();
+    let ready = !desired.replicas.is_empty() && desired.replicas.keys().all(|r| present(r) && is_caught_up(r));
+    let voters: BTreeSet<ReplicaId> = desired.replicas.keys().copied().collect();
     if members.is_joint() {
         // First finish the joint change left by another leader. A new leader has no replication progress yet, so wait
         // for a majority of both voter sets; otherwise entries would end up on fewer nodes.
-        let able: BTreeSet<ReplicaId> = members.voters.keys().copied().filter(|r| close(r)).collect();
+        let able: BTreeSet<ReplicaId> = members.voters.keys().copied().filter(|r| is_caught_up(r)).collect();
         let holds = |side: &BTreeSet<ReplicaId>| side.intersection(&able).count() * 2 > side.len();
         if ready {
-            return Step::ChangeVoters(voters);
+            return MembershipStep::ChangeVoters(voters);
         }
-        return if members.sides.iter().all(holds) { Step::ChangeVoters(able) } else { Step::Nothing };
+        return if members.voter_sets.iter().all(holds) {
+            MembershipStep::ChangeVoters(able)
+        } else {
+            MembershipStep::Nothing
+        };
     }
-    let all = || wanted.replicas.iter().chain(&wanted.learners);
+    let all = || desired.replicas.iter().chain(&desired.learners);
     if let Some((replica, node)) = all().find(|(replica, _)| !present(replica)) {
-        return Step::AddLearner(*replica, *node);
+        return MembershipStep::AddLearner(*replica, *node);
     }
-    let right = members.voters.keys().eq(wanted.replicas.keys());
-    if !right && ready {
+    let voters_match = members.voters.keys().eq(desired.replicas.keys());
+    if !voters_match && ready {
         // A departing leader transfers leadership first if it can, to spare the group an election timeout.
         let takes_over = |replica: &ReplicaId| members.voters.get(replica).is_some_and(|node| may_lead(*node));
-        let heir = wanted.preferred.into_iter().chain(voters.iter().copied()).find(takes_over);
-        return match heir {
-            Some(heir) if !voters.contains(&me) => Step::TransferLeader(heir),
-            _ => Step::ChangeVoters(voters),
+        let next_leader = desired.preferred.into_iter().chain(voters.iter().copied()).find(takes_over);
+        return match next_leader {
+            Some(next_leader) if !voters.contains(&me) => MembershipStep::TransferLeader(next_leader),
+            _ => MembershipStep::ChangeVoters(voters),
         };
     }
     let surplus: BTreeSet<ReplicaId> = (members.learners.keys().copied())
-        .filter(|r| !wanted.replicas.contains_key(r) && !wanted.learners.contains_key(r))
+        .filter(|r| !desired.replicas.contains_key(r) && !desired.learners.contains_key(r))
         .collect();
     if !surplus.is_empty() {
-        return Step::RemoveLearners(surplus);
+        return MembershipStep::RemoveLearners(surplus);
     }
-    match wanted.preferred {
-        Some(preferred) if preferred != me && close(&preferred) => match members.voters.get(&preferred) {
-            Some(node) if may_lead(*node) => Step::TransferLeader(preferred),
-            _ => Step::Nothing,
+    match desired.preferred {
+        Some(preferred) if preferred != me && is_caught_up(&preferred) => match members.voters.get(&preferred) {
+            Some(node) if may_lead(*node) => MembershipStep::TransferLeader(preferred),
+            _ => MembershipStep::Nothing,
         },
-        _ => Step::Nothing,
+        _ => MembershipStep::Nothing,
     }
 }
 

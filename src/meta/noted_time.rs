@@ -14,13 +14,13 @@ const INTERVAL_MS: i64 = 3_600_000;
 
 /// The last recorded time and clock jump, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotedTime {
+pub struct RecordedTime {
     pub last_ms: i64,
     /// The first time recorded after the last jump.
     pub jumped_ms: Option<i64>,
 }
 
-impl NotedTime {
+impl RecordedTime {
     /// Returns the state after recording `now_ms`. A cluster with data but no earlier record must assume a jump.
     pub fn after(before: Option<Self>, now_ms: i64, has_data: bool) -> Self {
         let (has_jumped, jumped_ms) = match before {
@@ -31,7 +31,7 @@ impl NotedTime {
     }
 
     /// Whether `now_ms` can be trusted for expiring samples.
-    pub fn is_settled(&self, now_ms: i64) -> bool {
+    pub fn is_trusted(&self, now_ms: i64) -> bool {
         !self.is_far_from(now_ms) && self.jumped_ms.is_none_or(|jumped| now_ms.saturating_sub(jumped) >= WAIT_MS)
     }
 
@@ -53,20 +53,20 @@ mod tests {
 
     #[test]
     fn nothing_expires_for_a_day_after_a_clock_has_jumped() {
-        let new = NotedTime::after(None, 0, false);
-        assert!(new.is_settled(DAY) && !new.is_settled(3 * DAY) && !new.is_due(1000) && new.is_due(DAY));
+        let new = RecordedTime::after(None, 0, false);
+        assert!(new.is_trusted(DAY) && !new.is_trusted(3 * DAY) && !new.is_due(1000) && new.is_due(DAY));
         let year = 365 * DAY;
-        let jumped = NotedTime::after(Some(new), year, true);
-        assert_eq!([0, DAY - 1, DAY].map(|later| jumped.is_settled(year + later)), [false, false, true]);
-        let ran = NotedTime::after(Some(jumped), year + DAY, true);
-        assert!(ran.is_settled(year + DAY));
-        let set_right = NotedTime::after(Some(ran), 5 * DAY, true);
-        assert!(!set_right.is_settled(5 * DAY) && set_right.is_settled(6 * DAY));
+        let jumped = RecordedTime::after(Some(new), year, true);
+        assert_eq!([0, DAY - 1, DAY].map(|later| jumped.is_trusted(year + later)), [false, false, true]);
+        let ran = RecordedTime::after(Some(jumped), year + DAY, true);
+        assert!(ran.is_trusted(year + DAY));
+        let set_right = RecordedTime::after(Some(ran), 5 * DAY, true);
+        assert!(!set_right.is_trusted(5 * DAY) && set_right.is_trusted(6 * DAY));
     }
 
     #[test]
     fn a_cluster_that_has_data_and_never_noted_the_time_waits_too() {
-        let first = NotedTime::after(None, 5, true);
-        assert_eq!([first.is_settled(6), first.is_settled(5 + DAY)], [false, true]);
+        let first = RecordedTime::after(None, 5, true);
+        assert_eq!([first.is_trusted(6), first.is_trusted(5 + DAY)], [false, true]);
     }
 }

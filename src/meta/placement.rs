@@ -28,7 +28,7 @@ pub mod copies;
 mod leaders;
 
 /// Maximum number of groups changed per plan; each move copies a head to another node.
-pub const MOVES: usize = 4;
+pub const MAX_MOVES: usize = 4;
 /// Maximum number of voters in the meta and alerting groups.
 pub const META_VOTERS: usize = 5;
 
@@ -39,12 +39,12 @@ pub fn plan(
     live: &dyn Fn(NodeId) -> bool,
     fresh: &mut dyn FnMut() -> ReplicaId,
 ) -> Vec<(GroupId, Placement)> {
-    let mut plan = Plan::new(state, live, fresh);
-    plan.settle_meta();
-    plan.settle_alerting();
-    plan.settle_shards();
-    plan.even_load();
-    plan.even_leaders(MOVES);
+    let mut plan = PlacementPlan::new(state, live, fresh);
+    plan.plan_meta();
+    plan.plan_alerting();
+    plan.plan_shards();
+    plan.balance_load();
+    plan.balance_leaders(MAX_MOVES);
     plan.changes.into_iter().collect()
 }
 
@@ -56,7 +56,7 @@ pub fn place_epoch(
     live: &dyn Fn(NodeId) -> bool,
     fresh: &mut dyn FnMut() -> ReplicaId,
 ) -> Vec<Placement> {
-    let mut plan = Plan::new(state, live, fresh);
+    let mut plan = PlacementPlan::new(state, live, fresh);
     if plan.usable.is_empty() {
         return Vec::new();
     }
@@ -65,7 +65,7 @@ pub fn place_epoch(
         let chosen = plan.choose(group, &BTreeSet::new(), plan.replication, true);
         plan.change(group, &chosen);
     }
-    plan.even_leaders(usize::MAX);
+    plan.balance_leaders(usize::MAX);
     let new = plan.changes.into_iter().filter(|(group, _)| !state.groups.contains_key(group));
     new.map(|(_, placement)| placement).collect()
 }
@@ -76,13 +76,13 @@ pub fn place_alerting(
     live: &dyn Fn(NodeId) -> bool,
     fresh: &mut dyn FnMut() -> ReplicaId,
 ) -> Option<Placement> {
-    let mut plan = Plan::new(state, live, fresh);
+    let mut plan = PlacementPlan::new(state, live, fresh);
     let chosen = plan.choose(GroupId::ALERTING, &BTreeSet::new(), META_VOTERS, false);
     plan.change(GroupId::ALERTING, &chosen);
     plan.changes.remove(&GroupId::ALERTING).filter(|placement| !placement.replicas.is_empty())
 }
 
-struct Plan<'a> {
+struct PlacementPlan<'a> {
     state: &'a State,
     fresh: &'a mut dyn FnMut() -> ReplicaId,
     /// The live nodes that accept replicas.
@@ -100,7 +100,7 @@ fn odd(n: usize) -> usize {
     n.saturating_sub(1 - n % 2)
 }
 
-impl<'a> Plan<'a> {
+impl<'a> PlacementPlan<'a> {
     fn new(state: &'a State, live: &dyn Fn(NodeId) -> bool, fresh: &'a mut dyn FnMut() -> ReplicaId) -> Self {
         let live: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| live(*node)).collect();
         let usable = |node: &&Node| node.status == NodeStatus::Active && live.contains(&node.id);
@@ -115,7 +115,7 @@ impl<'a> Plan<'a> {
     }
 
     fn is_full(&self) -> bool {
-        self.changes.len() >= MOVES
+        self.changes.len() >= MAX_MOVES
     }
 
     /// A group's placement, including planned changes.
@@ -127,7 +127,11 @@ impl<'a> Plan<'a> {
     /// The shards whose replicas can move.
     fn shard_groups(&self) -> impl Iterator<Item = GroupId> + use<'a> {
         let state = self.state;
-        state.groups.keys().copied().filter(|group| group.shard().is_some() && !state.founders.contains_key(group))
+        state
+            .groups
+            .keys()
+            .copied()
+            .filter(|group| group.shard().is_some() && !state.initial_members.contains_key(group))
     }
 
     fn load(&self, node: NodeId) -> usize {
@@ -140,7 +144,7 @@ impl<'a> Plan<'a> {
         replicas.div_ceil(self.usable.len().max(1)) + 1
     }
 
-    fn settle_meta(&mut self) {
+    fn plan_meta(&mut self) {
         if !self.state.groups.contains_key(&META) {
             return;
         }
@@ -162,9 +166,9 @@ impl<'a> Plan<'a> {
     }
 
     /// Like meta, the alerting group has a replica on every node, because every node evaluates rules.
-    fn settle_alerting(&mut self) {
+    fn plan_alerting(&mut self) {
         let group = GroupId::ALERTING;
-        if !self.state.groups.contains_key(&group) || self.state.founders.contains_key(&group) {
+        if !self.state.groups.contains_key(&group) || self.state.initial_members.contains_key(&group) {
             return;
         }
         let before = self.placement(group).clone();
@@ -183,7 +187,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn settle_shards(&mut self) {
+    fn plan_shards(&mut self) {
         for group in self.shard_groups() {
             if self.is_full() {
                 return;
@@ -197,11 +201,13 @@ impl<'a> Plan<'a> {
     }
 
     /// Moves replicas off nodes that exceed their share, without worsening any group's zone spread.
-    fn even_load(&mut self) {
+    fn balance_load(&mut self) {
         while !self.is_full() {
             let share = self.share();
             let heavy: Vec<NodeId> = self.usable.keys().copied().filter(|node| self.load(*node) > share).collect();
-            let Some((group, from, to)) = heavy.into_iter().find_map(|node| self.relief(node, share)) else { return };
+            let Some((group, from, to)) = heavy.into_iter().find_map(|node| self.find_replica_move(node, share)) else {
+                return;
+            };
             let mut chosen = self.placement(group).voting_nodes();
             chosen.remove(&from);
             chosen.insert(to);
@@ -210,7 +216,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Picks a replica to move off `from`; returns its group, source and target.
-    fn relief(&self, from: NodeId, share: usize) -> Option<(GroupId, NodeId, NodeId)> {
+    fn find_replica_move(&self, from: NodeId, share: usize) -> Option<(GroupId, NodeId, NodeId)> {
         let groups = self.shard_groups().filter(|group| !self.changes.contains_key(group));
         let moves = groups.filter_map(|group| {
             let nodes = self.placement(group).voting_nodes();
@@ -218,9 +224,9 @@ impl<'a> Plan<'a> {
                 return None;
             }
             let zones = self.zones(&nodes);
-            let crowd = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
+            let zone_count = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
             let light = |node: &NodeId| self.load(*node) < share && self.load(*node) + 1 < self.load(from);
-            let fits = |node: &NodeId| self.zone(*node) == self.zone(from) || crowd(*node) < crowd(from);
+            let fits = |node: &NodeId| self.zone(*node) == self.zone(from) || zone_count(*node) < zone_count(from);
             let to = self.usable.keys().copied().filter(|node| !nodes.contains(node) && light(node) && fits(node));
             let to = to.min_by(|a, b| self.distance(group, *a, true).total_cmp(&self.distance(group, *b, true)))?;
             Some((self.distance(group, to, true), group, to))
@@ -229,23 +235,24 @@ impl<'a> Plan<'a> {
     }
 
     /// Chooses the nodes for a group's voters, starting from the current ones.
-    fn choose(&self, group: GroupId, now: &BTreeSet<NodeId>, most: usize, weigh: bool) -> BTreeSet<NodeId> {
-        if !now.is_empty() && !self.has_majority(now) {
-            return now.clone();
+    fn choose(&self, group: GroupId, current: &BTreeSet<NodeId>, max_voters: usize, weigh: bool) -> BTreeSet<NodeId> {
+        if !current.is_empty() && !self.has_majority(current) {
+            return current.clone();
         }
-        let (mut chosen, others): (BTreeSet<_>, BTreeSet<_>) = now.iter().partition(|n| self.usable.contains_key(n));
+        let (mut chosen, others): (BTreeSet<_>, BTreeSet<_>) =
+            current.iter().partition(|n| self.usable.contains_key(n));
         // An unreachable node may return, so it keeps its replica unless another node can take it.
         let active = |n: &Node| n.status == NodeStatus::Active && !n.is_lost();
         let active = |node: &NodeId| self.state.nodes.get(node).is_some_and(active);
-        let mut away: Vec<NodeId> = others.into_iter().filter(active).collect();
-        let wanted = odd(most.min(self.usable.len() + away.len()));
+        let mut unavailable: Vec<NodeId> = others.into_iter().filter(active).collect();
+        let wanted = odd(max_voters.min(self.usable.len() + unavailable.len()));
         // Never remove a healthy replica because another node lost its disk.
-        let has_lost = now.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
+        let has_lost = current.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
         if wanted == 0 || (has_lost && wanted < chosen.len()) {
-            return now.clone();
+            return current.clone();
         }
         while chosen.len() < wanted {
-            match self.best(group, &chosen, weigh).or_else(|| away.pop()) {
+            match self.best(group, &chosen, weigh).or_else(|| unavailable.pop()) {
                 Some(node) => chosen.insert(node),
                 None => break,
             };
@@ -277,8 +284,12 @@ impl<'a> Plan<'a> {
     fn worst(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<NodeId> {
         let zones = self.zones(chosen);
         let rank = |node: NodeId| {
-            let away = !self.usable.contains_key(&node);
-            (away, zones.get(self.zone(node)).copied().unwrap_or_default(), if weigh { self.load(node) } else { 0 })
+            let unavailable = !self.usable.contains_key(&node);
+            (
+                unavailable,
+                zones.get(self.zone(node)).copied().unwrap_or_default(),
+                if weigh { self.load(node) } else { 0 },
+            )
         };
         chosen.iter().copied().max_by(|a, b| {
             let far = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
@@ -289,12 +300,12 @@ impl<'a> Plan<'a> {
     /// Finds a move (from, to) that improves the zone spread.
     fn better_spread(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<(NodeId, NodeId)> {
         let zones = self.zones(chosen);
-        let crowd = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
+        let zone_count = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
         let to = self.best(group, chosen, weigh)?;
-        let most = zones.values().copied().max()?;
-        let from: BTreeSet<NodeId> = chosen.iter().copied().filter(|node| crowd(*node) == most).collect();
+        let max_per_zone = zones.values().copied().max()?;
+        let from: BTreeSet<NodeId> = chosen.iter().copied().filter(|node| zone_count(*node) == max_per_zone).collect();
         let from = self.worst(group, &from, weigh)?;
-        (crowd(to) + 2 <= most).then_some((from, to))
+        (zone_count(to) + 2 <= max_per_zone).then_some((from, to))
     }
 
     fn has_majority(&self, nodes: &BTreeSet<NodeId>) -> bool {
@@ -321,8 +332,8 @@ impl<'a> Plan<'a> {
         key[8..].copy_from_slice(&node.0.to_le_bytes());
         // 53 bits, above 0 and below 1.
         let unit = ((xxh3_64(&key) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
-        let room = if weigh { self.share().saturating_sub(self.load(node)) as f64 } else { 1.0 };
-        -unit.ln() / room.max(0.001)
+        let capacity = if weigh { self.share().saturating_sub(self.load(node)) as f64 } else { 1.0 };
+        -unit.ln() / capacity.max(0.001)
     }
 
     /// Plans a group's voters on `nodes`; existing replicas keep their ids.

@@ -14,14 +14,14 @@ use super::command::RestoredTable;
 use crate::model::Epoch;
 use crate::store::Error;
 use crate::store::catalog::{TableSnapshot, Tables};
-use crate::store::layout::{self, Spelling, TableDir};
+use crate::store::layout::{self, DirEncoding, TableDir};
 
 /// Tables read at a time.
 const TABLES_IN_FLIGHT: usize = 8;
 
 /// The state found in a bucket, for [`super::Init`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoredBucket {
     /// The first epoch free to use: 1 for an empty bucket.
     pub epoch: Epoch,
     /// Every table, by tenant.
@@ -29,7 +29,7 @@ pub struct Restored {
 }
 
 /// Reads the newest version of every table in the bucket. A node calls this before it bootstraps a cluster.
-pub async fn restore(tables: &Tables) -> Result<Restored, Error> {
+pub async fn restore(tables: &Tables) -> Result<RestoredBucket, Error> {
     let found = tables.all().await?;
     if let Some(two) = found.windows(2).find(|two| two[0].tenant() == two[1].tenant()) {
         let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", two[0]);
@@ -40,7 +40,7 @@ pub async fn restore(tables: &Tables) -> Result<Restored, Error> {
         stream::iter(found).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
     for snapshot in &snapshots {
         let (dir, tenant) = (snapshot.dir(), snapshot.tenant());
-        let made_in = TableDir::new(tenant, Spelling::of_table(snapshot.table_id()));
+        let made_in = TableDir::new(tenant, DirEncoding::of_table(snapshot.table_id()));
         if *dir != made_in {
             return Err(Error::corrupt(dir, format!("the table was created in {made_in}; move it back there")));
         }
@@ -51,8 +51,8 @@ pub async fn restore(tables: &Tables) -> Result<Restored, Error> {
     }
     let tables: Vec<RestoredTable> = snapshots.iter().filter_map(|snapshot| restored(snapshot)).collect();
     let apps = tables.iter().flat_map(|table| &table.transactions);
-    let newest = apps.filter_map(|(app, _)| layout::parse_app(app)).map(|(epoch, _)| epoch.0).max();
-    Ok(Restored { epoch: Epoch(newest.map_or(1, |epoch| epoch + 1)), tables })
+    let newest = apps.filter_map(|(app, _)| layout::parse_flush_app_id(app)).map(|(epoch, _)| epoch.0).max();
+    Ok(RestoredBucket { epoch: Epoch(newest.map_or(1, |epoch| epoch + 1)), tables })
 }
 
 fn restored(snapshot: &TableSnapshot) -> Option<RestoredTable> {

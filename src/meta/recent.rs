@@ -11,40 +11,40 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::client::Client;
-use crate::raft::{Group, Standings};
+use crate::raft::{Group, ReplicaStatuses};
 
 /// How long a read waits for meta, and how long reads skip meta after a failure.
-const PATIENCE: Duration = Duration::from_millis(500);
-const GIVEN_UP: Duration = Duration::from_secs(5);
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Catches up with meta before a read, backing off while meta is unavailable.
-pub struct Recent {
+pub struct MetaBarrier {
     meta: Client,
     /// Reads skip meta until this monotonic time.
-    asks_from: Mutex<Duration>,
+    retry_at: Mutex<Duration>,
 }
 
-impl Recent {
+impl MetaBarrier {
     pub fn new(meta: Client) -> Self {
-        Self { meta, asks_from: Mutex::default() }
+        Self { meta, retry_at: Mutex::default() }
     }
 
     /// Meta's group; `None` while backing off.
     pub fn group(&self) -> Option<&Group> {
-        (self.meta.clock.monotonic() >= *self.asks_from.lock()).then_some(&self.meta.group)
+        (self.meta.clock.monotonic() >= *self.retry_at.lock()).then_some(&self.meta.group)
     }
 
     /// Waits until this node has applied everything meta committed before `statuses` were requested. Returns `false` if
     /// meta is unavailable.
-    pub async fn catch_up(&self, standings: &Standings) -> bool {
+    pub async fn catch_up(&self, statuses: &ReplicaStatuses) -> bool {
         let Some(group) = self.group() else { return false };
-        let why = match tokio::time::timeout(PATIENCE, group.read_index_by(standings)).await {
+        let why = match tokio::time::timeout(BARRIER_TIMEOUT, group.read_index_by(statuses)).await {
             Ok(Ok(_)) => return true,
             Ok(Err(e)) => e.to_string(),
             Err(_) => "timed out".to_owned(),
         };
         tracing::warn!(reason = why, "meta is unavailable, reads continue with this node's last known state");
-        *self.asks_from.lock() = self.meta.clock.monotonic() + GIVEN_UP;
+        *self.retry_at.lock() = self.meta.clock.monotonic() + FAILURE_BACKOFF;
         false
     }
 }
@@ -63,24 +63,24 @@ mod tests {
     use crate::raft::{self, Bootstrap, Host, HostOptions};
 
     #[tokio::test]
-    async fn meta_that_is_away_is_waited_for_once_and_not_by_every_read() {
+    async fn reads_back_off_while_meta_is_unavailable() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
         let metrics = raft::Metrics::register(&mut Registry::default());
         let (options, disk) = (HostOptions::new("/node", NodeId(1)), Arc::new(SimDisk::new(1)));
-        let asked = metrics.read_indexes.clone();
+        let read_indexes = metrics.read_indexes.clone();
         let host = Host::open(options, disk, Arc::clone(&clock), Arc::new(SeededRng::new(3)), metrics).await.unwrap();
-        let (machine, views) = meta::Machine::new();
+        let (machine, views) = meta::MetaMachine::new();
         let group = host.start_group(META, Box::new(machine), Bootstrap::SingleVoter).await.unwrap();
-        let recent = Recent::new(Client { group, views, peers: Peers::default(), clock });
-        let none = Standings::default();
+        let recent = MetaBarrier::new(Client { group, views, peers: Peers::default(), clock });
+        let none = ReplicaStatuses::default();
         assert!(recent.catch_up(&none).await);
-        let before = asked.get();
+        let before = read_indexes.get();
 
         host.shutdown().await;
         assert!(!recent.catch_up(&none).await && !recent.catch_up(&none).await);
-        assert_eq!(asked.get(), before + 1, "the second read skipped meta");
-        *recent.asks_from.lock() = Duration::ZERO;
+        assert_eq!(read_indexes.get(), before + 1, "the second read skipped meta");
+        *recent.retry_at.lock() = Duration::ZERO;
         assert!(!recent.catch_up(&none).await);
-        assert_eq!(asked.get(), before + 2);
+        assert_eq!(read_indexes.get(), before + 2);
     }
 }

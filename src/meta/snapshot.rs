@@ -21,20 +21,20 @@ use bytes::Bytes;
 use super::cluster::DEFAULT_REPLICATION;
 use super::cluster::META;
 use super::codec::{Malformed, Reader, Writer};
-use super::noted_time::NotedTime;
+use super::noted_time::RecordedTime;
 use super::shard_map::ShardMap;
-use super::state::{ClusterId, Decided, Lease, State, Table};
+use super::state::{ClusterId, Lease, State, Table, TableTransaction};
 use crate::model::{Epoch, NodeId};
 use crate::raft::GroupId;
 
 const MAGIC: &[u8; 4] = b"MTLM";
 /// The version without a recorded time, which older nodes can read.
-const TIMELESS: u64 = 3;
-const TIMED: u64 = 4;
+const VERSION_WITHOUT_TIME: u64 = 3;
+const VERSION_WITH_TIME: u64 = 4;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = Writer(MAGIC.to_vec());
-    w.number(if state.time.is_some() { TIMED } else { TIMELESS }).number(state.applied);
+    w.number(if state.time.is_some() { VERSION_WITH_TIME } else { VERSION_WITHOUT_TIME }).number(state.applied);
     w.bytes(state.cluster.as_ref().map_or(&[][..], |id| id.0.as_bytes()));
     w.text(&state.bucket).number(u64::from(state.replication)).number(state.next_node);
     w.number(state.nodes.len() as u64);
@@ -48,7 +48,7 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     w.number(state.groups.len() as u64);
     for (group, placement) in &state.groups {
         w.number(group.0).placement(placement).number(state.changed_at.get(group).copied().unwrap_or_default());
-        w.replicas(state.founders.get(group).unwrap_or(&BTreeMap::new()));
+        w.replicas(state.initial_members.get(group).unwrap_or(&BTreeMap::new()));
     }
     w.number(state.emptied.len() as u64);
     for group in &state.emptied {
@@ -58,11 +58,11 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     for (name, lease) in &state.leases {
         w.text(name).number(lease.node.0).number(lease.fence);
     }
-    w.number(state.pulses.len() as u64);
-    for (node, pulse) in &state.pulses {
-        w.number(node.0).number(*pulse);
+    w.number(state.renewals.len() as u64);
+    for (node, renewal) in &state.renewals {
+        w.number(node.0).number(*renewal);
     }
-    if let Some(NotedTime { last_ms, jumped_ms }) = state.time {
+    if let Some(RecordedTime { last_ms, jumped_ms }) = state.time {
         w.signed(last_ms).number(u64::from(jumped_ms.is_some())).signed(jumped_ms.unwrap_or_default());
     }
     w.number(state.applications.len() as u64);
@@ -87,7 +87,7 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
 }
 
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
-    let body = bytes.len().checked_sub(4).ok_or(Malformed::CutOff)?;
+    let body = bytes.len().checked_sub(4).ok_or(Malformed::Truncated)?;
     let crc = bytes.split_off(body);
     if crc32fast::hash(&bytes).to_le_bytes() != crc[..] {
         return Err(Malformed::Checksum);
@@ -101,12 +101,12 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
     match version {
         1 => decode_cluster_v1(&mut r, &mut state)?,
         2 => decode_cluster(&mut r, &mut state)?,
-        TIMELESS | TIMED => {
+        VERSION_WITHOUT_TIME | VERSION_WITH_TIME => {
             decode_cluster(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
-            if version == TIMED {
+            if version == VERSION_WITH_TIME {
                 let (last_ms, has_jumped, jumped_ms) = (r.signed()?, r.number()? != 0, r.signed()?);
-                state.time = Some(NotedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
+                state.time = Some(RecordedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
             }
         }
         version => return Err(Malformed::Unknown(version)),
@@ -136,9 +136,9 @@ fn decode_cluster(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
         state.groups.insert(group, r.placement()?);
         state.changed_at.insert(group, r.number()?);
         // Older snapshots list initial members for every group, including meta.
-        let founders = r.replicas()?;
-        if !founders.is_empty() && group != META {
-            state.founders.insert(group, founders);
+        let initial_members = r.replicas()?;
+        if !initial_members.is_empty() && group != META {
+            state.initial_members.insert(group, initial_members);
         }
     }
     for _ in 0..r.count()? {
@@ -152,7 +152,7 @@ fn decode_leases(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
         state.leases.insert(r.text()?, Lease { node: NodeId(r.number()?), fence: r.number()? });
     }
     for _ in 0..r.count()? {
-        state.pulses.insert(NodeId(r.number()?), r.number()?);
+        state.renewals.insert(NodeId(r.number()?), r.number()?);
     }
     Ok(())
 }
@@ -181,7 +181,7 @@ fn decode_table(r: &mut Reader) -> Result<Table, Malformed> {
         ..Table::default()
     };
     for _ in 0..r.count()? {
-        table.transactions.insert(r.text()?, Decided { sequence: r.number()?, version: r.number()? });
+        table.transactions.insert(r.text()?, TableTransaction { sequence: r.number()?, version: r.number()? });
     }
     let mut pending = VecDeque::new();
     for _ in 0..r.count()? {

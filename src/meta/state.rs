@@ -27,15 +27,15 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::answer::{Answer, Committed, Refusal};
+use super::answer::{Committed, MetaReply, Refusal};
 use super::cluster::{Node, Placement};
 use super::command::{Command, Commit, Init, TableCommit};
-use super::noted_time::NotedTime;
+use super::noted_time::RecordedTime;
 use super::shard_map::ShardMap;
 use crate::model::{NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
-use crate::store::layout::{Spelling, TableDir};
+use crate::store::layout::{DirEncoding, TableDir};
 
 /// Maximum time from a file's upload to its commit; the orphan collector waits longer.
 pub const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
@@ -76,7 +76,7 @@ pub struct State {
     /// its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
     /// The initial members of each new group, kept until all have started. The leader adds any other replica.
-    pub founders: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
+    pub initial_members: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
     /// Shards of old epochs that no longer hold samples.
     pub emptied: BTreeSet<GroupId>,
     /// The log index of each placement's last change.
@@ -84,13 +84,13 @@ pub struct State {
     /// The current leases, by name.
     pub leases: BTreeMap<String, Lease>,
     /// The log index of each lease holder's last renewal.
-    pub pulses: BTreeMap<NodeId, u64>,
+    pub renewals: BTreeMap<NodeId, u64>,
     /// Every known tenant's table.
     pub tables: BTreeMap<TenantId, Arc<Table>>,
     /// Last sequence committed per application, over all tables.
     pub applications: BTreeMap<String, u64>,
     /// The reference time for retention, once recorded.
-    pub time: Option<NotedTime>,
+    pub time: Option<RecordedTime>,
 }
 
 /// Meta's record of a table.
@@ -104,14 +104,14 @@ pub struct Table {
     pub copied: Option<u64>,
     pub schema_version: u32,
     /// Last commit per application.
-    pub transactions: BTreeMap<String, Decided>,
+    pub transactions: BTreeMap<String, TableTransaction>,
     /// Contents of the versions after `copied`, in order.
     pub pending: VecDeque<Bytes>,
 }
 
 /// An application's commit to a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Decided {
+pub struct TableTransaction {
     /// The sequence number within the application.
     pub sequence: u64,
     /// The table version that contains the commit.
@@ -121,7 +121,7 @@ pub struct Decided {
 impl Table {
     /// The table's directory, which is fixed by its first version.
     pub fn dir(&self, tenant: &TenantId) -> TableDir {
-        TableDir::new(tenant, Spelling::of_table(&self.id))
+        TableDir::new(tenant, DirEncoding::of_table(&self.id))
     }
 
     /// The content of `version` if it may not be in the bucket yet.
@@ -148,15 +148,15 @@ impl State {
         contents.fold((0, 0), |(n, bytes), content| (n + 1, bytes + content.len() as u64))
     }
 
-    pub fn apply(&mut self, command: Command) -> Answer {
-        let answer = match command {
+    pub fn apply(&mut self, command: Command) -> MetaReply {
+        let reply = match command {
             Command::Init(init) => self.init(init),
             _ if self.cluster.is_none() => Err(Refusal::NotInitialised),
             Command::RegisterTenant(tenant) => {
                 self.tables.entry(tenant).or_default();
-                Ok(Answer::Done)
+                Ok(MetaReply::Done)
             }
-            Command::Commit(commit) => self.commit(commit).map(Answer::Committed),
+            Command::Commit(commit) => self.commit(commit).map(MetaReply::Committed),
             Command::Copied(tables) => self.copied(&tables),
             Command::Join(join) => self.join(join),
             Command::SetNodeStatus(node, status) => self.set_status(node, status),
@@ -164,30 +164,30 @@ impl State {
             Command::Place { changes, based_on } => self.place(changes, based_on),
             Command::Reshard { epoch, shards } => self.reshard(epoch, shards),
             Command::Emptied(group) => self.shard_emptied(group),
-            Command::Lease { name, node, silent_since } => self.lease(name, node, silent_since),
+            Command::Lease { name, node, expired_renewal } => self.lease(name, node, expired_renewal),
             Command::Release { name, fence } => Ok(self.release(&name, fence)),
-            Command::Pulse(node) => Ok(self.pulse(node)),
-            Command::FoundAlerting(placement) => self.found_alerting(placement),
+            Command::RenewLeases(node) => Ok(self.renew(node)),
+            Command::CreateAlerting(placement) => self.create_alerting(placement),
             Command::MoveBucket(url) => {
                 self.bucket = url;
-                Ok(Answer::Done)
+                Ok(MetaReply::Done)
             }
-            Command::NoteTime(now_ms) => {
+            Command::RecordTime(now_ms) => {
                 let has_data = self.tables.values().any(|table| table.version.is_some());
-                self.time = Some(NotedTime::after(self.time, now_ms, has_data));
-                Ok(Answer::Done)
+                self.time = Some(RecordedTime::after(self.time, now_ms, has_data));
+                Ok(MetaReply::Done)
             }
-            Command::Begun(groups) => {
-                self.founders.retain(|group, _| !groups.contains(group));
-                Ok(Answer::Done)
+            Command::Bootstrapped(groups) => {
+                self.initial_members.retain(|group, _| !groups.contains(group));
+                Ok(MetaReply::Done)
             }
         };
-        answer.unwrap_or_else(Answer::Refused)
+        reply.unwrap_or_else(MetaReply::Refused)
     }
 
-    fn init(&mut self, init: Init) -> Result<Answer, Refusal> {
+    fn init(&mut self, init: Init) -> Result<MetaReply, Refusal> {
         match self.cluster {
-            Some(id) if id == init.cluster => return Ok(Answer::Done),
+            Some(id) if id == init.cluster => return Ok(MetaReply::Done),
             Some(id) => return Err(Refusal::OtherCluster(id.to_string())),
             None => {}
         }
@@ -199,7 +199,7 @@ impl State {
                 *last = (*last).max(*sequence);
             }
             let version = restored.version;
-            let decided = |(app, sequence)| (app, Decided { sequence, version });
+            let decided = |(app, sequence)| (app, TableTransaction { sequence, version });
             let table = Table {
                 id: restored.table_id,
                 version: Some(version),
@@ -210,7 +210,7 @@ impl State {
             };
             self.tables.insert(restored.tenant, Arc::new(table));
         }
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
     fn commit(&mut self, commit: Commit) -> Result<Committed, Refusal> {
@@ -235,11 +235,11 @@ impl State {
 
     /// Rejects a commit that would exceed a backlog limit. An empty backlog accepts a commit of any size.
     fn check_backlog(&self, commit: &Commit) -> Result<(), Refusal> {
-        let is_full = |waiting: u64, more: u64, most: u64| waiting > 0 && waiting + more > most;
+        let is_full = |waiting: u64, more: u64, limit: u64| waiting > 0 && waiting + more > limit;
         let (waiting, more) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
         // Nodes of the first release apply the lower limit to all tables together, and all replicas must agree.
-        let most = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
-        if is_full(waiting, more, most) {
+        let limit = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
+        if is_full(waiting, more, limit) {
             return Err(Refusal::Backlog(waiting));
         }
         for change in commit.tables.iter().filter(|_| commit.schema.rules.is_some()) {
@@ -255,13 +255,13 @@ impl State {
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let is_elsewhere = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
-            table.is_some_and(|table| table.dir(tenant) != TableDir::new(tenant, Spelling::Percent))
+            table.is_some_and(|table| table.dir(tenant) != TableDir::new(tenant, DirEncoding::Percent))
         };
         let mut tenants = commit.tables.iter().map(|change| &change.tenant);
         match tenants.find(|tenant| commit.schema.rules.is_none() && is_elsewhere(tenant)) {
             Some(tenant) => {
-                let why = format!("the table of tenant {tenant} is in another directory: upload its files again");
-                Err(Refusal::Conflict(why))
+                let reason = format!("the table of tenant {tenant} is in another directory: upload its files again");
+                Err(Refusal::Conflict(reason))
             }
             None => Ok(()),
         }
@@ -289,7 +289,7 @@ impl State {
         let mut content = BytesMut::new();
         if is_new {
             // Nodes of the first release support only the percent spelling.
-            let spelling = if commit.schema.rules.is_some() { Spelling::At } else { Spelling::Percent };
+            let spelling = if commit.schema.rules.is_some() { DirEncoding::At } else { DirEncoding::Percent };
             table.id = table_id(cluster, &change.tenant, spelling);
         }
         if is_new || commit.schema.version > table.schema_version {
@@ -299,12 +299,12 @@ impl State {
         content.extend_from_slice(&change.lines);
         let version = table.version.map_or(0, |v| v + 1);
         table.version = Some(version);
-        table.transactions.insert(commit.app.clone(), Decided { sequence: commit.sequence, version });
+        table.transactions.insert(commit.app.clone(), TableTransaction { sequence: commit.sequence, version });
         table.pending.push_back(content.freeze());
         version
     }
 
-    fn copied(&mut self, copies: &[(TenantId, u64)]) -> Result<Answer, Refusal> {
+    fn copied(&mut self, copies: &[(TenantId, u64)]) -> Result<MetaReply, Refusal> {
         for (tenant, version) in copies {
             if self.tables.get(tenant).is_none_or(|table| table.version < Some(*version)) {
                 return Err(Refusal::Invalid(format!("table of tenant {tenant} has no version {version}")));
@@ -321,7 +321,7 @@ impl State {
                 table.copied = Some(table.copied.map_or(0, |v| v + 1));
             }
         }
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
     /// Panics if the state is inconsistent; for tests and simulations.
@@ -340,7 +340,7 @@ impl State {
 }
 
 /// Derives a table's Delta id, a UUID that is the same on every replica.
-fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, spelling: Spelling) -> String {
+fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, spelling: DirEncoding) -> String {
     let mut seed = cluster.map(|id| id.0.as_bytes().to_vec()).unwrap_or_default();
     seed.extend_from_slice(tenant.as_str().as_bytes());
     spelling.table_id(xxh3_128(&seed).to_be_bytes())

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::machine::Views;
 use crate::model::TenantId;
 use crate::store::catalog::Tables;
-use crate::store::gc::{self, DecidedFlushes, Swept};
+use crate::store::gc::{self, DecidedFlushes, SweepStats};
 use crate::store::{Bucket, Error, Metrics};
 
 /// Sweeps the table of every known tenant. A failure is logged and does not stop the other tables.
@@ -24,8 +24,8 @@ pub async fn sweep(
     metrics: &Metrics,
     now_ms: i64,
     grace: Duration,
-) -> Swept {
-    let mut total = Swept::default();
+) -> SweepStats {
+    let mut total = SweepStats::default();
     let tenants: Vec<TenantId> = views.current().tables.keys().cloned().collect();
     for tenant in tenants {
         match sweep_table(bucket, tables, views, metrics, &tenant, now_ms, grace).await {
@@ -48,15 +48,15 @@ async fn sweep_table(
     tenant: &TenantId,
     now_ms: i64,
     grace: Duration,
-) -> Result<Swept, Error> {
+) -> Result<SweepStats, Error> {
     // A table's directory never changes, so it can be read before the listing.
     let Some(dir) = views.current().tables.get(tenant).map(|table| table.dir(tenant)) else {
-        return Ok(Swept::default());
+        return Ok(SweepStats::default());
     };
     let candidates = gc::candidates(bucket, &dir, now_ms, grace).await?;
     let state = views.current();
     let Some(table) = state.tables.get(tenant).filter(|table| table.copied == table.version) else {
-        return Ok(Swept::default());
+        return Ok(SweepStats::default());
     };
     let snapshot = tables.at(&dir, table.version, |version| table.pending_at(version)).await?;
     if let Some(commit) = snapshot.foreign() {
@@ -77,14 +77,14 @@ mod tests {
     use crate::env::{Clock, SystemClock};
     use crate::meta::cluster::Node;
     use crate::meta::command::{Command, Commit, Init, RestoredTable};
-    use crate::meta::machine::Machine;
+    use crate::meta::machine::MetaMachine;
     use crate::meta::state::ClusterId;
     use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
     use crate::raft::{ReplicaId, StateMachine};
     use crate::store::catalog::checkpoint;
     use crate::store::catalog::{AddFile, BlockTags, FileStats, RemoveFile, TableSchema, write_version};
     use crate::store::gc::GRACE;
-    use crate::store::layout::{self, DataFile, Spelling, TableDir, app_of};
+    use crate::store::layout::{self, DataFile, DirEncoding, TableDir, flush_app_id};
 
     const DAY: i64 = 86_400_000;
 
@@ -93,7 +93,7 @@ mod tests {
     }
 
     fn dir() -> TableDir {
-        TableDir::new(&tenant(), Spelling::At)
+        TableDir::new(&tenant(), DirEncoding::At)
     }
 
     fn file(epoch: u64, sequence: u64, kind: &str) -> DataFile {
@@ -107,7 +107,7 @@ mod tests {
     }
 
     struct Setup {
-        machine: Machine,
+        machine: MetaMachine,
         views: Views,
         bucket: Bucket,
         now: i64,
@@ -119,7 +119,7 @@ mod tests {
         }
 
         fn over(tables: Vec<RestoredTable>) -> Self {
-            let (mut machine, views) = Machine::new();
+            let (mut machine, views) = MetaMachine::new();
             let init = Init {
                 cluster: ClusterId(uuid::Uuid::from_u128(1)),
                 node: Node {
@@ -169,7 +169,7 @@ mod tests {
             self.bucket.put(&file.key(&dir()), Bytes::from_static(b"x")).await.unwrap();
         }
 
-        async fn sweep(&self, now_ms: i64) -> Swept {
+        async fn sweep(&self, now_ms: i64) -> SweepStats {
             let tables = Tables::new(self.bucket.clone(), Metrics::default());
             sweep(&self.bucket, &tables, &self.views, &Metrics::default(), now_ms, GRACE).await
         }
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn removes_orphans_after_the_grace_and_nothing_else() {
         let mut s = Setup::new();
-        let app = app_of(Epoch(2), ShardId(0));
+        let app = flush_app_id(Epoch(2), ShardId(0));
         let live = file(2, 1, "samples");
         let orphan = file(2, 1, "exemplars"); // of a first attempt that cut the block differently
         let undecided = file(2, 2, "samples"); // its flush will be repeated
@@ -193,8 +193,8 @@ mod tests {
         }
         s.bucket.put(&foreign, Bytes::from_static(b"x")).await.unwrap();
         s.commit(&app, 1, &[add(live.clone(), 1)], &[]).await;
-        assert_eq!(s.sweep(s.now + DAY / 2).await, Swept { removed: 0, waiting: 0, foreign: 1 });
-        assert_eq!(s.sweep(s.now + 2 * DAY).await, Swept { removed: 2, waiting: 1, foreign: 1 });
+        assert_eq!(s.sweep(s.now + DAY / 2).await, SweepStats { removed: 0, waiting: 0, foreign: 1 });
+        assert_eq!(s.sweep(s.now + 2 * DAY).await, SweepStats { removed: 2, waiting: 1, foreign: 1 });
         for (key, expected) in [
             (live.key(&dir()), true),
             (orphan.key(&dir()), false),
@@ -205,7 +205,7 @@ mod tests {
             assert_eq!(s.exists(&key).await, expected, "{key}");
         }
         s.commit(&app, 2, &[add(undecided.clone(), 2)], &[]).await;
-        assert_eq!(s.sweep(s.now + 3 * DAY).await, Swept { removed: 0, waiting: 0, foreign: 1 });
+        assert_eq!(s.sweep(s.now + 3 * DAY).await, SweepStats { removed: 0, waiting: 0, foreign: 1 });
     }
 
     #[tokio::test]
@@ -213,12 +213,12 @@ mod tests {
         let mut s = Setup::new();
         let old = file(2, 1, "samples");
         s.upload(&old).await;
-        s.commit(&app_of(Epoch(2), ShardId(0)), 1, &[add(old.clone(), 1)], &[]).await;
+        s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[add(old.clone(), 1)], &[]).await;
         s.now += 10 * DAY;
         s.commit("compactor", 1, &[], &[RemoveFile { file: old.clone(), size: 1, data_change: false }]).await;
-        assert_eq!(s.sweep(s.now + DAY / 2).await, Swept { removed: 0, waiting: 1, foreign: 0 });
+        assert_eq!(s.sweep(s.now + DAY / 2).await, SweepStats { removed: 0, waiting: 1, foreign: 0 });
         assert!(s.exists(&old.key(&dir())).await);
-        assert_eq!(s.sweep(s.now + 2 * DAY).await, Swept { removed: 1, waiting: 0, foreign: 0 });
+        assert_eq!(s.sweep(s.now + 2 * DAY).await, SweepStats { removed: 1, waiting: 0, foreign: 0 });
     }
 
     #[tokio::test]
@@ -226,17 +226,17 @@ mod tests {
         let mut s = Setup::new();
         let old = file(2, 1, "samples");
         s.upload(&old).await;
-        s.commit(&app_of(Epoch(2), ShardId(0)), 1, &[add(old.clone(), 1)], &[]).await;
+        s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[add(old.clone(), 1)], &[]).await;
         s.decide("compactor", 1, &[], &[RemoveFile { file: old.clone(), size: 1, data_change: false }]);
-        assert_eq!(s.sweep(s.now + 10 * DAY).await, Swept::default());
+        assert_eq!(s.sweep(s.now + 10 * DAY).await, SweepStats::default());
         s.copy().await;
         assert_eq!(s.sweep(s.now + 10 * DAY).await.removed, 1);
     }
 
     #[tokio::test]
-    async fn what_another_tool_removed_stays() {
+    async fn files_removed_by_another_tool_are_kept() {
         let mut s = Setup::new();
-        let (app, ours) = (app_of(Epoch(2), ShardId(0)), file(2, 1, "samples"));
+        let (app, ours) = (flush_app_id(Epoch(2), ShardId(0)), file(2, 1, "samples"));
         s.upload(&ours).await;
         s.commit(&app, 1, &[add(ours.clone(), 1)], &[]).await;
         let line = format!(r#"{{"remove":{{"path":"{}","deletionTimestamp":1,"dataChange":true}}}}"#, ours.relative());
@@ -251,18 +251,23 @@ mod tests {
         };
         let (bucket, now) = (s.bucket.clone(), s.now);
         let s = Setup { bucket, now, ..Setup::over(vec![restored]) };
-        assert_eq!(s.sweep(s.now + 10 * DAY).await, Swept::default());
+        assert_eq!(s.sweep(s.now + 10 * DAY).await, SweepStats::default());
         assert!(s.exists(&ours.key(&dir())).await);
     }
 
     #[tokio::test]
-    async fn of_old_checkpoints_the_one_that_is_named_stays_and_the_one_before_it() {
+    async fn current_and_previous_checkpoints_are_kept() {
         let mut s = Setup::new();
         let tables = Tables::new(s.bucket.clone(), Metrics::default());
         for sequence in 1..=3 {
-            s.commit(&app_of(Epoch(2), ShardId(0)), sequence, &[add(file(2, sequence, "samples"), sequence)], &[])
-                .await;
-            let snapshot = tables.exactly(&dir(), sequence - 1).await.unwrap();
+            s.commit(
+                &flush_app_id(Epoch(2), ShardId(0)),
+                sequence,
+                &[add(file(2, sequence, "samples"), sequence)],
+                &[],
+            )
+            .await;
+            let snapshot = tables.at_exact(&dir(), sequence - 1).await.unwrap();
             checkpoint::write(&s.bucket, &snapshot).await.unwrap();
         }
         assert_eq!(s.sweep(s.now + DAY / 2).await.removed, 0);
@@ -278,9 +283,9 @@ mod tests {
         let mut s = Setup::new();
         let late = file(2, 1, "samples");
         s.upload(&late).await;
-        s.commit(&app_of(Epoch(2), ShardId(0)), 0, &[], &[]).await;
+        s.commit(&flush_app_id(Epoch(2), ShardId(0)), 0, &[], &[]).await;
         let candidates = gc::candidates(&s.bucket, &dir(), s.now + 2 * DAY, GRACE).await.unwrap();
-        s.commit(&app_of(Epoch(2), ShardId(0)), 1, &[add(late.clone(), 1)], &[]).await;
+        s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[add(late.clone(), 1)], &[]).await;
         let state = s.views.current();
         let table = state.tables[&tenant()].clone();
         let tables = Tables::new(s.bucket.clone(), Metrics::default());

@@ -12,13 +12,13 @@ use super::state::State;
 use crate::error::{Error, HasKind};
 use crate::model::TenantId;
 use crate::store::catalog::TableSchema;
-use crate::store::layout::{Spelling, TableDir, has_spellings};
+use crate::store::layout::{DirEncoding, TableDir, needs_encoding};
 
 /// Application id of schema commits.
 const APP: &str = "schema";
 
 /// Maximum number of tables upgraded by one commit.
-const TABLES: usize = 100;
+const TABLES_PER_COMMIT: usize = 100;
 
 /// The schema to commit with: `newest`, or the first release's while nodes of that release may exist.
 pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
@@ -38,7 +38,7 @@ pub fn next_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Option<C
         .filter(|(_, table)| table.version.is_some() && table.pending.is_empty() && is_behind(table.schema_version));
     let first = behind.next()?;
     let mut commit = empty_commit(state, schema, now_ms);
-    for (tenant, _) in std::iter::once(first).chain(behind).take(TABLES) {
+    for (tenant, _) in std::iter::once(first).chain(behind).take(TABLES_PER_COMMIT) {
         commit.table(tenant.clone(), &[], &[]);
     }
     Some(commit)
@@ -54,7 +54,7 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 /// If the directory has two possible spellings, the table is created before the first upload. All nodes then agree on
 /// the directory, whichever node or release got there first.
 pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
-    while has_spellings(tenant) && schema.rules.is_some() {
+    while needs_encoding(tenant) && schema.rules.is_some() {
         let state = meta.views.current();
         if let Some(table) = state.tables.get(tenant).filter(|table| table.version.is_some()) {
             return Ok(table.dir(tenant));
@@ -66,13 +66,13 @@ pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantI
         tracing::debug!(%tenant, ?answer, "proposed table creation");
         meta.barrier().await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
     }
-    Ok(TableDir::new(tenant, Spelling::Percent))
+    Ok(TableDir::new(tenant, DirEncoding::Percent))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::answer::Answer;
+    use crate::meta::answer::MetaReply;
     use crate::meta::cluster::Node;
     use crate::meta::command::{Init, RestoredTable};
     use crate::meta::state::ClusterId;
@@ -103,12 +103,12 @@ mod tests {
             epoch: Epoch(1),
             tables: (0..tables).map(restored).collect(),
         }));
-        assert_eq!(answer, Answer::Done);
+        assert_eq!(answer, MetaReply::Done);
         state
     }
 
     #[test]
-    fn tables_change_only_once_every_node_knows_what_they_become() {
+    fn tables_are_upgraded_only_once_every_node_supports_the_schema() {
         let mut state = cluster(0);
         assert_eq!(schema_for(&state, &schema(2)), schema(1));
         let node = state.nodes.get_mut(&NodeId(1)).unwrap();
@@ -120,15 +120,15 @@ mod tests {
 
     #[test]
     fn every_table_is_brought_to_the_newest_schema_once() {
-        let mut state = cluster(TABLES + 7);
+        let mut state = cluster(TABLES_PER_COMMIT + 7);
         assert_eq!(next_commit(&state, &schema(1), 5), None);
         let mut upgraded = Vec::new();
         while let Some(commit) = next_commit(&state, &schema(2), 5) {
-            let Answer::Committed(committed) = state.apply(Command::Commit(commit)) else { panic!("refused") };
+            let MetaReply::Committed(committed) = state.apply(Command::Commit(commit)) else { panic!("refused") };
             assert!(!committed.repeat);
             upgraded.push(committed.versions.len());
         }
-        assert_eq!(upgraded, [TABLES, 7]);
+        assert_eq!(upgraded, [TABLES_PER_COMMIT, 7]);
         for table in state.tables.values() {
             let lines = String::from_utf8(table.pending_at(4).unwrap().to_vec()).unwrap();
             assert!(lines.starts_with(&*TableRules::read_only().protocol), "{lines}");

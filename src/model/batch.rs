@@ -147,23 +147,23 @@ impl Batch {
     }
 
     /// Splits the rows into batches of at most `max_weight`, preserving their order.
-    pub fn parts(&self, most: usize) -> Vec<Self> {
+    pub fn parts(&self, max_weight: usize) -> Vec<Self> {
         let (mut parts, mut part) = (Vec::new(), Self::default());
         for row in &self.series {
-            let floats = self.samples_of(row).chunks(most.max(1)).map(|some| (some, &[][..]));
-            let histograms = self.histograms_of(row).chunks((most / HISTOGRAM_WEIGHT).max(1));
-            for (floats, histograms) in floats.chain(histograms.map(|some| (&[][..], some))) {
+            let floats = self.samples_of(row).chunks(max_weight.max(1)).map(|chunk| (chunk, &[][..]));
+            let histograms = self.histograms_of(row).chunks((max_weight / HISTOGRAM_WEIGHT).max(1));
+            for (floats, histograms) in floats.chain(histograms.map(|chunk| (&[][..], chunk))) {
                 let weight = part.weight() + floats.len() + histograms.len() * HISTOGRAM_WEIGHT;
-                if weight > most && !part.series.is_empty() {
+                if weight > max_weight && !part.series.is_empty() {
                     parts.push(std::mem::take(&mut part));
                 }
-                let begin = part.ends();
+                let begin = part.table_lengths();
                 part.samples.extend_from_slice(floats);
                 part.histograms.extend_from_slice(histograms);
                 part.close_row(self.labels_of(row), row.hash, begin);
             }
             // Exemplars follow the samples, because their series must already exist.
-            let begin = part.ends();
+            let begin = part.table_lengths();
             part.exemplars.extend_from_slice(self.exemplars_of(row));
             part.close_row(self.labels_of(row), row.hash, begin);
         }
@@ -172,13 +172,13 @@ impl Batch {
         parts
     }
 
-    fn ends(&self) -> [u32; 3] {
+    fn table_lengths(&self) -> [u32; 3] {
         [self.samples.len(), self.histograms.len(), self.exemplars.len()].map(|end| end as u32)
     }
 
     /// Adds a series for the rows appended since `begin`, unless there are none.
     fn close_row(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
-        let end = self.ends();
+        let end = self.table_lengths();
         if end == begin {
             return;
         }
@@ -207,7 +207,7 @@ impl Batch {
     ) -> Self {
         let mut part = Self::default();
         for row in &self.series {
-            let begin = part.ends();
+            let begin = part.table_lengths();
             part.samples.extend(self.samples_of(row).iter().filter(|sample| float(row, sample)));
             part.histograms.extend(self.histograms_of(row).iter().filter(|sample| histogram(row, sample)).cloned());
             part.exemplars.extend(self.exemplars_of(row).iter().filter(|one| exemplar(row, one)).cloned());
@@ -257,10 +257,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_hold_the_same_rows_in_order_and_no_more_than_they_may() {
+    fn parts_preserve_row_order_and_respect_the_weight_limit() {
         let mut batch = Batch::default();
         for (labels, floats, histograms) in [("a", 25, 0), ("b", 1, 3), ("c", 0, 0)] {
-            let begin = batch.ends();
+            let begin = batch.table_lengths();
             batch.samples.extend((0..floats).map(|t| SampleRow { t, v: 1.0, start: 0 }));
             batch.histograms.extend((0..histograms).map(|t| HistogramRow { t, h: Arc::default(), start: 0 }));
             batch.exemplars.push(ExemplarRow { t: 1, v: 1.0, labels: Labels::empty() });

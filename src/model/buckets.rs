@@ -14,15 +14,15 @@ use std::sync::LazyLock;
 use super::{Histogram, Span};
 
 /// The schema with the highest resolution.
-const FINEST: i32 = 8;
+const MAX_SCHEMA: i32 = 8;
 
 /// `2^(k/256)/2`, with the same rounding errors as the tables in Prometheus. Each entry is a product of repeated square
 /// roots of 2, largest factor first, with `1/√2` in place of `√2/2`.
-static FRACTIONS: LazyLock<[f64; 1 << FINEST]> = LazyLock::new(|| {
+static FRACTIONS: LazyLock<[f64; 1 << MAX_SCHEMA]> = LazyLock::new(|| {
     std::array::from_fn(|k| {
         let mut root = std::f64::consts::SQRT_2;
         let mut product = if k >= 128 { root.recip() } else { 0.5 };
-        for bit in (0..FINEST - 1).rev() {
+        for bit in (0..MAX_SCHEMA - 1).rev() {
             root = root.sqrt();
             if k >> bit & 1 == 1 {
                 product *= root;
@@ -54,7 +54,7 @@ pub fn exponential_bound(index: i32, schema: i32) -> f64 {
     let doublings = power_of_two(i64::from(index.div_euclid(steps)));
     match index.rem_euclid(steps) {
         0 => doublings,
-        part if schema <= FINEST => 2.0 * FRACTIONS[(part << (FINEST - schema)) as usize] * doublings,
+        part if schema <= MAX_SCHEMA => 2.0 * FRACTIONS[(part << (MAX_SCHEMA - schema)) as usize] * doublings,
         part => (f64::from(part) / f64::from(steps)).exp2() * doublings,
     }
 }
@@ -149,7 +149,7 @@ mod tests {
     /// The expected values come from Prometheus, and differ from the correctly rounded ones.
     #[test]
     #[allow(clippy::approx_constant, reason = "the values deliberately differ from the exact roots of 2")]
-    fn bounds_are_those_of_prometheus_to_the_last_bit() {
+    fn bounds_are_bit_identical_to_prometheus() {
         let bounds = [(-1, 1), (1, 1), (-3, 2), (-1, 2), (-2, 3), (-250, 8), (-186, 8), (-106, 8), (-1, 8)];
         assert_eq!(
             bounds.map(|(i, schema)| exponential_bound(i, schema)),

@@ -114,8 +114,8 @@ impl BlockName {
 
     /// Appends the content hash to form the name in the bucket. As a result, neither a delayed upload nor another
     /// leader, which may lay out the block differently, can overwrite the block with different content.
-    pub fn stored(&self, bytes: u64) -> Self {
-        Self(format!("{self}-{bytes:016x}").into())
+    pub fn stored(&self, content_hash: u64) -> Self {
+        Self(format!("{self}-{content_hash:016x}").into())
     }
 }
 
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refuses_tenants_that_are_no_single_path_segment() {
+    fn rejects_tenant_ids_that_are_not_a_safe_path_segment() {
         for bad in ["", ".", "..", "a/b", "a\\b", "a b", "ä", "__meta", "a|b", &"x".repeat(151)] {
             assert!(TenantId::new(bad).is_err(), "{bad}");
         }

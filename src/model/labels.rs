@@ -27,7 +27,7 @@ pub const METRIC_NAME: &str = "__name__";
 /// The label that identifies the tenant in federated query results and in alert notifications.
 pub const TENANT_LABEL: &str = "__tenant_id__";
 
-const LONG: u8 = 127;
+const LONG_LENGTH_MARKER: u8 = 127;
 
 /// A label set in canonical form; cheap to clone and compare.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -102,13 +102,13 @@ impl Labels {
 
     /// Heap size in bytes, rounded up to the allocator's size class. Clones share this memory.
     pub fn heap_bytes(&self) -> usize {
-        allocated(self.0.len() + 2 * size_of::<usize>())
+        allocation_size(self.0.len() + 2 * size_of::<usize>())
     }
 }
 
 /// Rounds up to a jemalloc size class; there are four per power of two. This adds up to 25% for long labels, which
 /// memory budgets must account for.
-fn allocated(bytes: usize) -> usize {
+fn allocation_size(bytes: usize) -> usize {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16))
 }
 
@@ -136,7 +136,7 @@ pub fn push_canonical(buf: &mut String, name: &str, value: &str) {
 }
 
 fn push_part(buf: &mut String, part: &str) {
-    if part.len() < LONG as usize {
+    if part.len() < LONG_LENGTH_MARKER as usize {
         buf.push(part.len() as u8 as char);
     } else {
         long_length(part.len()).into_iter().for_each(|b| buf.push(b as char));
@@ -147,7 +147,7 @@ fn push_part(buf: &mut String, part: &str) {
 /// The length prefix for a name or value of 127 bytes or more. Shorter parts have a one-byte prefix.
 pub fn long_length(len: usize) -> [u8; 6] {
     let digit = |shift: u32| ((len >> shift) & 0x7f) as u8;
-    [LONG, digit(28), digit(21), digit(14), digit(7), digit(0)]
+    [LONG_LENGTH_MARKER, digit(28), digit(21), digit(14), digit(7), digit(0)]
 }
 
 /// Splits off the first part. Returns `None` at the end or on malformed input. A long prefix on a short part is
@@ -155,15 +155,15 @@ pub fn long_length(len: usize) -> [u8; 6] {
 fn split_part(rest: &str) -> Option<(&str, &str)> {
     let bytes = rest.as_bytes();
     let first = *bytes.first()?;
-    let (len, at) = if first < LONG {
+    let (len, at) = if first < LONG_LENGTH_MARKER {
         (first as usize, 1)
     } else {
         let digits = bytes.get(1..6)?;
-        if first > LONG || digits.iter().any(|d| *d > 0x7f) {
+        if first > LONG_LENGTH_MARKER || digits.iter().any(|d| *d > 0x7f) {
             return None;
         }
         let len = digits.iter().fold(0usize, |n, d| (n << 7) | *d as usize);
-        if len < LONG as usize {
+        if len < LONG_LENGTH_MARKER as usize {
             return None;
         }
         (len, 6)
@@ -377,13 +377,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_text_are_quoted() {
+    fn invalid_utf8_is_escaped() {
         assert_eq!(quote_bytes(b"a\"\xff\xc3\xa9\xc3"), "\"a\\\"\\xff\u{e9}\\xc3\"");
     }
 
     #[test]
-    fn bytes_held_are_rounded_as_the_allocator_does() {
-        let sizes = [1, 16, 17, 128, 129, 256, 257, 4097, 24_660].map(allocated);
+    fn heap_bytes_are_rounded_to_size_classes() {
+        let sizes = [1, 16, 17, 128, 129, 256, 257, 4097, 24_660].map(allocation_size);
         assert_eq!(sizes, [16, 16, 32, 128, 160, 256, 320, 5120, 28_672]);
     }
 
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_long_values_and_refuses_what_is_not_canonical() {
+    fn round_trips_long_values_and_rejects_non_canonical_input() {
         let long = "x".repeat(70_000);
         let l = Labels::from_pairs([("a", long.as_str()), ("b", "é")]);
         assert_eq!(Labels::from_canonical(l.canonical()), Some(l.clone()));

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_accepted_may_be_longer_than_what_a_client_asks() {
+    fn length_limit_applies_only_to_client_patterns() {
         let long = "a".repeat(2 << 20);
         assert!(Matcher::new("a", MatchOp::NotRegex, &long).unwrap_err().contains("2097152 bytes"));
         assert!(Matcher::accepted("a", MatchOp::Regex, &long).unwrap().matches(&long));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_gives_up_when_it_is_told_to() {
+    fn a_cancelled_pattern_stops_matching() {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&stop);
         let stopped: Stopped = Arc::new(move || seen.load(Ordering::Relaxed));

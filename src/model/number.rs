@@ -53,23 +53,23 @@ pub fn format_g_precision(v: f64, digits: usize) -> String {
 fn plain(v: f64) -> String {
     let text = v.to_string();
     let decimals = text.split_once('.').map_or(0, |(_, decimals)| decimals.len());
-    even_of_tie(v, text, |v| format!("{v:.decimals$}"))
+    round_tie_to_even(v, text, |v| format!("{v:.decimals$}"))
 }
 
 /// The shortest decimal with one digit before the point, and its exponent.
 fn scientific(v: f64) -> String {
     let text = format!("{v:e}");
     let decimals = split_exponent(&text).0.split_once('.').map_or(0, |(_, decimals)| decimals.len());
-    even_of_tie(v, text, |v| format!("{v:.decimals$e}"))
+    round_tie_to_even(v, text, |v| format!("{v:.decimals$e}"))
 }
 
 /// Breaks a tie between two equally close shortest decimals. Rust picks the greater; Go and `exact` round to even, so
 /// 29.8023223876953125 becomes `29.802322387695312`.
-fn even_of_tie(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> String {
+fn round_tie_to_even(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> String {
     // A tied float is exactly the shortest decimal plus half a unit in the last place. It has at most 18 digits, and so
     // at most 25 fractional bits. Decimals of 15 digits cannot tie: they are further apart than floats.
-    const FRACTIONS: f64 = (1u64 << 25) as f64;
-    if shortest.len() < 17 || (v * FRACTIONS).fract() != 0.0 || v.fract() == 0.0 {
+    const TIE_SCALE: f64 = (1u64 << 25) as f64;
+    if shortest.len() < 17 || (v * TIE_SCALE).fract() != 0.0 || v.fract() == 0.0 {
         return shortest;
     }
     let even = exact(v);

@@ -65,19 +65,19 @@ impl Columns {
     }
 
     /// Appends all samples of `other`, which must be newer than the existing samples.
-    pub fn append(&mut self, piece: &Columns) {
-        self.timestamps.extend_from_slice(&piece.timestamps);
-        self.append_values(piece);
+    pub fn append(&mut self, other: &Columns) {
+        self.timestamps.extend_from_slice(&other.timestamps);
+        self.append_values(other);
     }
 
     /// Like [`Columns::append`], when the timestamps of `other` have already been appended.
-    pub fn append_values(&mut self, piece: &Columns) {
+    pub fn append_values(&mut self, other: &Columns) {
         let base = self.values.len();
-        self.values.extend_from_slice(&piece.values);
-        self.histograms.extend(piece.histograms.iter().map(|(i, h)| (base as u32 + i, Arc::clone(h))));
-        if !piece.starts.is_empty() || !self.starts.is_empty() {
+        self.values.extend_from_slice(&other.values);
+        self.histograms.extend(other.histograms.iter().map(|(i, h)| (base as u32 + i, Arc::clone(h))));
+        if !other.starts.is_empty() || !self.starts.is_empty() {
             self.starts.resize(base, 0);
-            self.starts.extend_from_slice(&piece.starts);
+            self.starts.extend_from_slice(&other.starts);
             self.starts.resize(self.values.len(), 0);
         }
     }

@@ -68,13 +68,13 @@ impl Sight {
 impl Glances {
     fn runs(&self, timestamps: &[i64], inside: Range<usize>) -> Vec<Range<usize>> {
         let mut runs: Vec<Range<usize>> = Vec::new();
-        let behind =
+        let index_after =
             |from: usize, edge: i64| from + timestamps[from..inside.end].iter().take_while(|t| **t <= edge).count();
         let mut at = inside.start;
         while at < inside.end {
             let end = self.end_after(timestamps[at]);
-            let first = behind(at, end.saturating_sub(self.length));
-            at = behind(first, end);
+            let first = index_after(at, end.saturating_sub(self.length));
+            at = index_after(first, end);
             let from = if self.newest { first.max(at - 1) } else { first };
             match runs.last_mut() {
                 _ if from == at => {}
@@ -100,22 +100,22 @@ mod tests {
 
     use super::*;
 
-    fn seen(windows: Glances, timestamps: &[i64]) -> Vec<i64> {
+    fn selected(windows: Glances, timestamps: &[i64]) -> Vec<i64> {
         let sight = Sight { range: TimeRange::all(), windows: Some(windows) };
         sight.runs(timestamps).into_iter().flat_map(|run| timestamps[run].to_vec()).collect()
     }
 
     #[test]
-    fn leaves_out_what_lies_between_windows() {
+    fn skips_samples_between_windows() {
         let timestamps: Vec<i64> = (0..100).map(|i| i * 10).collect();
         let windows = Glances { end: 100, every: 400, length: 20, newest: false };
-        assert_eq!(seen(windows, &timestamps), [90, 100, 490, 500, 890, 900]);
-        assert_eq!(seen(Glances { newest: true, ..windows }, &timestamps), [100, 500, 900]);
-        assert_eq!(seen(Glances { length: 350, ..windows }, &timestamps).len(), 100, "too few samples to skip");
+        assert_eq!(selected(windows, &timestamps), [90, 100, 490, 500, 890, 900]);
+        assert_eq!(selected(Glances { newest: true, ..windows }, &timestamps), [100, 500, 900]);
+        assert_eq!(selected(Glances { length: 350, ..windows }, &timestamps).len(), 100, "too few samples to skip");
     }
 
     #[test]
-    fn one_window_over_the_whole_range_shows_one_sample() {
+    fn newest_selects_one_sample() {
         let range = TimeRange::new(10, 50);
         let newest = Sight::newest(range);
         assert!(newest.is_newest_only());
@@ -137,7 +137,7 @@ mod tests {
         for t in [i64::MIN, 0, i64::MAX] {
             for end in [i64::MIN, 0, i64::MAX] {
                 let windows = Glances { end, every: i64::MAX, length: i64::MAX, newest: true };
-                assert!(seen(windows, &[t]).len() <= 1);
+                assert!(selected(windows, &[t]).len() <= 1);
             }
         }
         assert!(Sight::from(TimeRange::new(5, 4)).runs(&[1, 5, 9]).is_empty());
@@ -145,13 +145,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_window_shows_the_same(
+        fn skipping_preserves_the_samples_of_every_window(
             timestamps in prop::collection::btree_set(0i64..2000, 0..200),
             (end, every, length) in (-50i64..500, 1i64..400, 1i64..400),
             newest: bool,
         ) {
             let all: Vec<i64> = timestamps.into_iter().collect();
-            let kept = seen(Glances { end, every, length, newest }, &all);
+            let kept = selected(Glances { end, every, length, newest }, &all);
             for end in (0..).map(|n| end + n * every).take_while(|end| *end < 2500) {
                 let window = |of: &[i64]| -> Vec<i64> {
                     of.iter().copied().filter(|t| *t > end - length && *t <= end).collect()

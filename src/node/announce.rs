@@ -13,23 +13,23 @@ use std::time::Duration;
 
 use tokio::sync::SetOnce;
 
-use super::founding::Contacts;
-use super::identity::Identity;
+use super::founding::JoinList;
+use super::identity::NodeIdentity;
 use super::{joining, membership};
 use crate::config::LiveConfig;
-use crate::meta::{self, Answer, Command, Join, State, protocol};
+use crate::meta::{self, Command, Join, MetaReply, State, protocol};
 use crate::proto::v1::JoinRequest;
 
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Delay after a rejected announcement, which an operator has to resolve.
-const REFUSED: Duration = Duration::from_secs(60);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How long to wait for meta before contacting other nodes directly. Meta may lack a leader because this node moved.
-const ANSWER: Duration = Duration::from_secs(3);
+const META_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Advice for the operator of a node that is not a member of the cluster.
-pub const HINT: &str = "To join as a new node, start with an empty data directory";
+pub const REJOIN_HINT: &str = "To join as a new node, start with an empty data directory";
 
 pub struct Announcer {
     /// Provides the node's name, zone and `join` addresses.
@@ -37,7 +37,7 @@ pub struct Announcer {
     /// The advertised gRPC address.
     pub address: String,
     pub meta: meta::Client,
-    pub me: Identity,
+    pub me: NodeIdentity,
     /// Set to the reason once the node must exit.
     pub refused: Arc<SetOnce<String>>,
 }
@@ -54,14 +54,14 @@ impl Announcer {
     /// Keeps meta's record of this node current. Returns the reason if the node must exit.
     async fn refusal(&self) -> String {
         let mut views = self.meta.views.clone();
-        if !views.current().has(self.me.node()) {
+        if !views.current().has_node(self.me.node()) {
             // A node that has just joined appears in its own view shortly.
-            let _ = tokio::time::timeout(ANSWER, views.changed()).await;
+            let _ = tokio::time::timeout(META_TIMEOUT, views.changed()).await;
         }
-        let mut is_back = false;
+        let mut has_announced = false;
         loop {
             let state = views.current();
-            if is_back && self.is_known(&state) {
+            if has_announced && self.is_up_to_date(&state) {
                 if views.changed().await.is_none() {
                     return std::future::pending().await;
                 }
@@ -69,25 +69,25 @@ impl Announcer {
             }
             match self.announce(&state).await {
                 Ok(true) => {
-                    is_back = true;
+                    has_announced = true;
                     tracing::info!(address = self.address, "announced this node's address");
-                    if let Some(other) = self.other_cluster(&state).await {
+                    if let Some(other) = self.cluster_mismatch(&state).await {
                         return other;
                     }
                 }
                 Ok(false) => {}
                 // Groups may still need this node's vote.
-                Err(why) if is_back => {
+                Err(why) if has_announced => {
                     tracing::info!(why, "the cluster has removed this node: it can be stopped");
                     return std::future::pending().await;
                 }
-                Err(why) => return format!("the cluster does not take this node back: {why}. {HINT}"),
+                Err(why) => return format!("the cluster does not take this node back: {why}. {REJOIN_HINT}"),
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn is_known(&self, state: &State) -> bool {
+    fn is_up_to_date(&self, state: &State) -> bool {
         let (config, version) = (&self.config, protocol::announced_version());
         state.nodes.get(&self.me.node()).is_some_and(|node| {
             (&node.grpc, &node.http, &node.version) == (&self.address, &config.http.to_string(), &version)
@@ -108,40 +108,40 @@ impl Announcer {
             meta_replica: self.me.meta_replica().ok(),
             bucket: String::new(),
         };
-        let Ok(answer) = tokio::time::timeout(ANSWER, self.meta.propose(Command::Join(join.clone()))).await else {
-            return self.tell(state).await;
+        let Ok(reply) = tokio::time::timeout(META_TIMEOUT, self.meta.propose(Command::Join(join.clone()))).await else {
+            return self.announce_via_peers(state).await;
         };
-        match answer {
-            Ok(Answer::Refused(refusal)) => {
+        match reply {
+            Ok(MetaReply::Refused(refusal)) => {
                 if self.meta.is_final(&refusal, self.me.node()).await {
                     return Err(refusal.to_string());
                 }
                 tracing::warn!(%refusal, "the cluster refused this node's name");
-                let is_noted = self.keep_name(join).await;
-                tokio::time::sleep(REFUSED).await;
-                Ok(is_noted)
+                let is_recorded = self.announce_with_old_name(join).await;
+                tokio::time::sleep(REJECTION_BACKOFF).await;
+                Ok(is_recorded)
             }
             Ok(_) => Ok(true),
             Err(e) => {
                 tracing::debug!(error = %e, "cannot announce this node's address through meta");
-                self.tell(state).await
+                self.announce_via_peers(state).await
             }
         }
     }
 
     /// Announces under the old name, because another node has the new one. Returns whether that was recorded.
-    async fn keep_name(&self, join: Join) -> bool {
+    async fn announce_with_old_name(&self, join: Join) -> bool {
         let state = self.meta.views.current();
         let Some(known) = state.nodes.get(&join.node) else { return false };
         let join = Join { name: known.name.clone(), ..join };
-        matches!(self.meta.propose(Command::Join(join)).await, Ok(Answer::Joined { .. }))
+        matches!(self.meta.propose(Command::Join(join)).await, Ok(MetaReply::Joined { .. }))
     }
 
     /// Announces through other nodes. If the leader has only this node's old address, this node cannot discover it.
-    async fn tell(&self, state: &State) -> Result<bool, String> {
+    async fn announce_via_peers(&self, state: &State) -> Result<bool, String> {
         let known = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
         let known = known.map(|node| node.grpc.clone()).chain(self.others());
-        match joining::tell(&self.meta.peers, known, &self.request()).await {
+        match joining::announce(&self.meta.peers, known, &self.request()).await {
             Some(Err(refusal)) if refusal.cluster == self.me.cluster => Err(refusal.why),
             // A different cluster may now use one of this cluster's old addresses.
             Some(Err(refusal)) => {
@@ -154,24 +154,24 @@ impl Announcer {
     }
 
     /// Returns an error message if this is a single-node cluster whose `join` addresses belong to another cluster.
-    async fn other_cluster(&self, state: &State) -> Option<String> {
+    async fn cluster_mismatch(&self, state: &State) -> Option<String> {
         if state.nodes.len() > 1 || self.others().is_empty() {
             return None;
         }
-        let refusal = joining::tell(&self.meta.peers, self.others().into_iter(), &self.request()).await?.err()?;
+        let refusal = joining::announce(&self.meta.peers, self.others().into_iter(), &self.request()).await?.err()?;
         let (mine, join) = (&self.me.cluster, &self.config.join);
         let is_other = !refusal.cluster.is_empty() && refusal.cluster != *mine;
         is_other.then(|| {
             let theirs = refusal.cluster;
             format!(
                 "setting join: {join} belong to cluster {theirs}, but this node is alone in cluster {mine}. \
-                 To keep it separate, remove them from the setting. {HINT}"
+                 To keep it separate, remove them from the setting. {REJOIN_HINT}"
             )
         })
     }
 
     fn others(&self) -> Vec<String> {
-        Contacts::of(&self.config.join, &self.address).others
+        JoinList::parse(&self.config.join, &self.address).others
     }
 
     fn request(&self) -> JoinRequest {

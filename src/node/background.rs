@@ -23,17 +23,17 @@ use crate::store::{self, Bucket, Tables, staged};
 use crate::telemetry::{Exposition, Metrics};
 
 /// How often head statistics are read.
-const OBSERVE: Duration = Duration::from_secs(1);
+const HEAD_STATS_INTERVAL: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
-pub async fn observe(ingest: Arc<Ingest>) {
-    let mut ticks = tokio::time::interval(OBSERVE);
+pub async fn monitor_heads(ingest: Arc<Ingest>) {
+    let mut ticks = tokio::time::interval(HEAD_STATS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if ingest.observe() > ingest.flusher.options.pressure_bytes {
-            ingest.flusher.wanted.notify_one();
+            ingest.flusher.trigger.notify_one();
         }
     }
 }
@@ -46,7 +46,7 @@ pub async fn count_active(ingest: Arc<Ingest>) {
             let timeout = ingest.config.limits_of(tenant).active_series_idle_timeout;
             u16::try_from(timeout.as_secs() / 60).unwrap_or(u16::MAX)
         };
-        for shard in ingest.distributor.ways.shards.all().iter() {
+        for shard in ingest.distributor.context.shards.all().iter() {
             shard.state.write().head.count_active(idle_minutes);
             // Let other tasks run between shards.
             tokio::task::yield_now().await;
@@ -56,7 +56,7 @@ pub async fn count_active(ingest: Arc<Ingest>) {
 }
 
 /// Ingests the node's own metrics, so that a new user has something to query.
-pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
+pub async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
     let settings = &ingest.config.self_monitoring;
     let tenant = settings.owner();
     let mut ticks = tokio::time::interval(settings.interval);
@@ -89,22 +89,22 @@ pub async fn watch_self(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views
 }
 
 /// Probe intervals while some peer is reachable, and while none is.
-const COMPANY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
+const ISOLATION_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
 
 /// Reports the node as not ready while it cannot reach any other node.
-pub async fn watch_company(meta: meta::Client, ready: Arc<Readiness>) {
+pub async fn watch_isolation(meta: meta::Client, ready: Arc<Readiness>) {
     loop {
         // Both counts include this node.
-        let alone = meta.views.current().nodes.len() > 1 && meta.answering().await.len() <= 1;
-        ready.set_alone(alone);
-        tokio::time::sleep(if alone { COMPANY.1 } else { COMPANY.0 }).await;
+        let is_isolated = meta.views.current().nodes.len() > 1 && meta.reachable_nodes().await.len() <= 1;
+        ready.set_isolated(is_isolated);
+        tokio::time::sleep(if is_isolated { ISOLATION_CHECK_INTERVALS.1 } else { ISOLATION_CHECK_INTERVALS.0 }).await;
     }
 }
 
 /// Reports the node as not ready once it is removed from the cluster, because it no longer receives updates.
 pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readiness>) {
     loop {
-        if !views.current().has(me) {
+        if !views.current().has_node(me) {
             ready.set_stopping();
         }
         if views.changed().await.is_none() {
@@ -114,11 +114,11 @@ pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readin
 }
 
 /// Maximum delay before the first sweep for orphans. Some nodes restart before a full interval has passed.
-const FIRST_SWEEP: Duration = Duration::from_secs(600);
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 
 /// The delay before the first sweep and between later sweeps.
-pub fn sweeps(interval: Duration) -> (Duration, Duration) {
-    (interval.min(FIRST_SWEEP), interval)
+pub fn sweep_delays(interval: Duration) -> (Duration, Duration) {
+    (interval.min(FIRST_SWEEP_DELAY), interval)
 }
 
 /// Removes the files that failed flushes left in the bucket.
@@ -128,37 +128,37 @@ pub struct Sweeper {
     pub meta: meta::Client,
     pub clock: Arc<dyn Clock>,
     /// Minimum age at which an orphan is removed.
-    pub age: Duration,
+    pub min_age: Duration,
     /// The delay before the first sweep and between later sweeps.
-    pub waits: (Duration, Duration),
+    pub delays: (Duration, Duration),
     pub metrics: store::Metrics,
 }
 
 impl Sweeper {
     /// Sweeps every table periodically.
     pub async fn run(self) {
-        let (mut wait, mut was_ours) = (self.waits.0, false);
+        let (mut wait, mut was_ours) = (self.delays.0, false);
         loop {
             tokio::time::sleep(wait).await;
-            wait = self.waits.1;
+            wait = self.delays.1;
             // One sweeper per cluster is enough.
             if !self.meta.group.is_leader() {
                 continue;
             }
-            if let Err(reason) = self.may_remove(was_ours).await {
+            if let Err(reason) = self.check_ownership(was_ours).await {
                 tracing::error!(bucket = self.bucket.url(), reason, "skipping the sweep: ownership check failed");
                 continue;
             }
             was_ours = true;
             let (bucket, tables, views) = (&self.bucket, &self.tables, &self.meta.views);
-            let now_ms = match bucket.agreed_ms(&*self.clock).await {
+            let now_ms = match bucket.conservative_now_ms(&*self.clock).await {
                 Ok(now_ms) => now_ms,
                 Err(e) => {
                     tracing::warn!(error = %e, "skipping the sweep: cannot determine the bucket's time");
                     continue;
                 }
             };
-            let swept = sweep(bucket, tables, views, &self.metrics, now_ms, self.age).await;
+            let swept = sweep(bucket, tables, views, &self.metrics, now_ms, self.min_age).await;
             self.remove_staged(now_ms).await;
             tracing::info!(
                 removed = swept.removed,
@@ -171,10 +171,10 @@ impl Sweeper {
 
     async fn remove_staged(&self, now_ms: i64) {
         let Some(dir) = self.bucket.directory().map(Path::to_owned) else { return };
-        let before_ms = now_ms - self.age.as_millis() as i64;
+        let before_ms = now_ms - self.min_age.as_millis() as i64;
         let Ok(removed) = tokio::task::spawn_blocking(move || staged::remove(&dir, before_ms)).await else { return };
-        if removed.pieces > 0 {
-            tracing::info!(removed = removed.pieces, "removed parts of incomplete uploads");
+        if removed.files > 0 {
+            tracing::info!(removed = removed.files, "removed parts of incomplete uploads");
         }
         if let Some((path, e)) = removed.failure {
             let path = path.display();
@@ -185,7 +185,7 @@ impl Sweeper {
     /// Checks that this cluster owns the bucket, because another cluster's files would look like orphans. A bucket that
     /// was unavailable at start-up is first checked here. If it `was_ours` and now has no owner, it was swapped or is
     /// not mounted.
-    async fn may_remove(&self, was_ours: bool) -> Result<(), String> {
+    async fn check_ownership(&self, was_ours: bool) -> Result<(), String> {
         let cluster = self.meta.views.current().cluster.ok_or("this node has no cluster yet")?.to_string();
         let owner = match self.bucket.owner().await {
             Ok(None) if !was_ours && bucket::may_claim(&self.bucket) => self.bucket.claim(&cluster).await.map(Some),

@@ -14,60 +14,60 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::task::JoinSet;
 
-use super::identity::Identity;
-use super::parts::Parts;
+use super::identity::NodeIdentity;
+use super::parts::Components;
 use crate::config::{self, Config};
 use crate::env::SystemDisk;
-use crate::meta::{self, Answer, Command, HorizonKeeper, protocol};
+use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
 use crate::store::catalog::HorizonFile;
 use crate::store::{self, Bucket, layout};
 
 /// Timeout for reading the bucket's owner at start-up.
-const PATIENCE: Duration = Duration::from_secs(2);
+const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
-pub async fn open(config: &Config, known: Option<&Identity>) -> anyhow::Result<Bucket> {
-    let wrong = |e: store::Error| config::Error::Bound { key: "bucket".into(), what: e.to_string() };
-    let Some(me) = known.filter(|me| !me.bucket.is_empty()) else {
-        return Ok(Bucket::open(&config.bucket).map_err(wrong)?);
+pub async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
+    let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), what: e.to_string() };
+    let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
+        return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
     };
     if !config.bucket.is_empty() && me.bucket != config.bucket {
-        if is_of(&config.bucket, &me.cluster).await {
-            return Ok(Bucket::open(&config.bucket).map_err(wrong)?);
+        if is_owned_by(&config.bucket, &me.cluster).await {
+            return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
         }
         let (used, ignored) = (&me.bucket, &config.bucket);
         tracing::warn!(used, ignored, "setting bucket ignored: it is not marked as this cluster's bucket");
     }
-    Ok(Bucket::open(&me.bucket).map_err(wrong)?)
+    Ok(Bucket::open(&me.bucket).map_err(config_error)?)
 }
 
 /// Whether the bucket's owner marker names `cluster`.
-async fn is_of(url: &str, cluster: &str) -> bool {
+async fn is_owned_by(url: &str, cluster: &str) -> bool {
     // Opening a missing directory would create it.
     if url.strip_prefix("file://").is_some_and(|dir| !Path::new(dir).is_dir()) {
         return false;
     }
     let Ok(bucket) = Bucket::open(url) else { return false };
-    let owner = tokio::time::timeout(PATIENCE, bucket.owner()).await;
+    let owner = tokio::time::timeout(OWNER_TIMEOUT, bucket.owner()).await;
     matches!(owner, Ok(Ok(Some(owner))) if owner == cluster)
 }
 
 /// Resolves the bucket's location after `open` found it at a new URL. All nodes use one location: the one recorded in
 /// meta while the bucket is still there, otherwise the first new one that a node proposes.
-pub async fn settle(
+pub async fn resolve_location(
     config: &Config,
     bucket: Bucket,
-    mut me: Identity,
+    mut me: NodeIdentity,
     meta: &meta::Client,
-) -> anyhow::Result<(Bucket, Identity)> {
+) -> anyhow::Result<(Bucket, NodeIdentity)> {
     if me.bucket.is_empty() || me.bucket == bucket.url() {
         return Ok((bucket, me));
     }
     let (state, named) = (meta.views.current(), bucket.url().to_owned());
     let used = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
     if used != named && state.nodes.len() > 1 {
-        if is_of(&used, &me.cluster).await {
+        if is_owned_by(&used, &me.cluster).await {
             tracing::warn!(used, ignored = named, "setting bucket ignored: the other nodes use a different bucket");
             return Ok((Bucket::open(&used)?, me));
         }
@@ -77,8 +77,8 @@ pub async fn settle(
     }
     if used != named {
         match meta.propose(Command::MoveBucket(named.clone())).await? {
-            Answer::Done => {}
-            answer => bail!("BUG: meta rejected the bucket's new location: {answer:?}"),
+            MetaReply::Done => {}
+            reply => bail!("BUG: meta rejected the bucket's new location: {reply:?}"),
         }
     }
     me.bucket = named;
@@ -88,19 +88,19 @@ pub async fn settle(
 }
 
 /// Checks that the bucket is writable and, if the cluster does not exist yet, that it has no owner.
-pub async fn probe(bucket: &Bucket, config: &Config, is_cluster: bool) -> anyhow::Result<()> {
+pub async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     match bucket.probe(&config.node_name).await {
         Ok(put) => tracing::info!(bucket = url, conditional_put = ?put, "bucket is writable"),
         // An unavailable bucket must not stop ingestion. Windows are flushed once it is back.
-        Err(e) if is_cluster => {
+        Err(e) if cluster_exists => {
             tracing::warn!(bucket = url, error = %e, "bucket cannot be written, keeping data on local disk for now");
             return Ok(());
         }
         Err(e) => return Err(e).with_context(|| format!("write to bucket {url} (setting bucket)")),
     }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
-    match owner.filter(|_| !is_cluster) {
+    match owner.filter(|_| !cluster_exists) {
         Some(owner) => bail!(
             "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
              If that cluster is gone for good, or this is a copy of its bucket, remove {} from the bucket: \
@@ -121,10 +121,10 @@ pub fn may_claim(bucket: &Bucket) -> bool {
 }
 
 /// Verifies that `cluster` owns the bucket. Claims an unowned bucket if `may_claim` is set.
-pub async fn keep(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Result<()> {
+pub async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     let owner = async { if may_claim { bucket.claim(cluster).await.map(Some) } else { bucket.owner().await } };
-    let owner = match tokio::time::timeout(PATIENCE, owner).await {
+    let owner = match tokio::time::timeout(OWNER_TIMEOUT, owner).await {
         Ok(Ok(owner)) => owner,
         // An unavailable bucket must not stop ingestion.
         Ok(Err(e)) => {
@@ -148,9 +148,9 @@ pub async fn keep(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Re
     }
 }
 
-impl Parts {
+impl Components {
     /// Restores and persists table horizons, so recent samples can be queried after a restart without the bucket.
-    pub fn keep_horizons(&self, background: &mut JoinSet<()>) {
+    pub fn persist_horizons(&self, background: &mut JoinSet<()>) {
         let (disk, cluster) = (Arc::new(SystemDisk), &self.me.cluster);
         let (file, saved) =
             HorizonFile::open(Arc::clone(&disk) as _, &self.config.data_dir, cluster, self.bucket.url());
@@ -165,16 +165,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_does_not_start_over_a_directory_that_is_not_its_clusters() {
+    async fn a_node_rejects_a_directory_that_its_cluster_does_not_own() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = Bucket::open_dir(dir.path()).unwrap();
-        let unmounted = keep(&bucket, "a", false).await.unwrap_err().to_string();
+        let unmounted = verify_owner(&bucket, "a", false).await.unwrap_err().to_string();
         assert!(unmounted.contains("is it not mounted?"), "{unmounted}");
         assert_eq!(bucket.owner().await.unwrap(), None, "the bucket stays unclaimed");
 
-        keep(&bucket, "a", true).await.unwrap();
-        keep(&bucket, "a", false).await.unwrap();
-        let foreign = keep(&bucket, "b", false).await.unwrap_err().to_string();
+        verify_owner(&bucket, "a", true).await.unwrap();
+        verify_owner(&bucket, "a", false).await.unwrap();
+        let foreign = verify_owner(&bucket, "b", false).await.unwrap_err().to_string();
         assert!(foreign.contains("belongs to cluster a"), "{foreign}");
     }
 

@@ -15,20 +15,20 @@ use prometheus_client::registry::Registry;
 
 use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::{Views, protocol};
-use crate::peers::Pulses;
+use crate::peers::PeerProbes;
 
 /// Comparison intervals before and after the first result.
-const INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// Older clock readings are ignored.
-const FRESH: Duration = Duration::from_secs(10);
+const MAX_READING_AGE: Duration = Duration::from_secs(10);
 /// Consecutive comparisons that must find the clock wrong before warning, in case it is just being corrected.
-const WRONG_FOR: u32 = 3;
+const WARN_AFTER_COMPARISONS: u32 = 3;
 
 /// Keeps the cluster clock up to date.
-pub struct ClockKeeper {
+pub struct ClockSynchroniser {
     pub views: Views,
     /// Provides the other nodes' clock readings.
-    pub pulses: Pulses,
+    pub probes: PeerProbes,
     /// The clock used by everything on this node.
     pub clock: Arc<ClusterClock>,
     pub metrics: Metrics,
@@ -48,20 +48,20 @@ impl Metrics {
     }
 }
 
-impl ClockKeeper {
+impl ClockSynchroniser {
     /// Runs until dropped.
     pub async fn run(self) {
-        let mut wrong_for = 0;
+        let mut wrong_count = 0;
         loop {
             self.compare();
             let off = self.clock.off_by(self.clock.machine_ms());
             self.metrics.offset.set(off as f64 / 1000.0);
-            wrong_for = if off.abs() > CLOCK_TOLERANCE_MS { wrong_for + 1 } else { 0 };
-            if wrong_for == WRONG_FOR {
+            wrong_count = if off.abs() > CLOCK_TOLERANCE_MS { wrong_count + 1 } else { 0 };
+            if wrong_count == WARN_AFTER_COMPARISONS {
                 let what = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
                 tracing::warn!(ahead_seconds = off / 1000, "{what}");
             }
-            tokio::time::sleep(INTERVALS[usize::from(self.clock.is_compared())]).await;
+            tokio::time::sleep(COMPARE_INTERVALS[usize::from(self.clock.is_compared())]).await;
         }
     }
 
@@ -72,30 +72,30 @@ impl ClockKeeper {
             return;
         }
         let now = self.clock.monotonic();
-        let mut clocks = self.pulses.clocks(now, FRESH);
+        let mut clocks = self.probes.clocks(now, MAX_READING_AGE);
         clocks.push(self.clock.machine_ms() - now.as_millis() as i64);
         // Releases below this protocol level do not report their clocks.
-        let speaks = |node: &&crate::meta::Node| protocol::level_of(&node.version) >= protocol::CLOCKS;
-        let nodes = state.nodes.values().filter(speaks).count();
-        if let Some(possible) = median(clocks, nodes) {
-            self.clock.set_ahead(narrow(self.clock.ahead(), possible));
+        let reports_clock = |node: &&crate::meta::Node| protocol::level_of(&node.version) >= protocol::CLOCKS;
+        let nodes = state.nodes.values().filter(reports_clock).count();
+        if let Some(possible) = median_bounds(clocks, nodes) {
+            self.clock.set_offsets(clamp_estimate(self.clock.offsets(), possible));
         }
     }
 }
 
 /// Clamps the previous estimate to the possible range.
-fn narrow(before: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
+fn clamp_estimate(before: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
     before.unwrap_or([earliest, latest]).map(|ahead| ahead.clamp(earliest, latest))
 }
 
 /// Bounds the median of `nodes` clocks, given the available readings. Returns `None` without a majority.
-fn median(mut clocks: Vec<i64>, nodes: usize) -> Option<[i64; 2]> {
+fn median_bounds(mut clocks: Vec<i64>, nodes: usize) -> Option<[i64; 2]> {
     clocks.sort_unstable();
-    let (heard, nodes) = (clocks.len(), nodes.max(clocks.len()));
+    let (readings, nodes) = (clocks.len(), nodes.max(clocks.len()));
     // The missing clocks may all be behind the others, or all ahead.
-    let missing = nodes - heard;
-    let (earliest, latest) = (((nodes - 1) / 2).saturating_sub(missing), (nodes / 2).min(heard.saturating_sub(1)));
-    (heard * 2 > nodes).then(|| [clocks[earliest], clocks[latest]])
+    let missing = nodes - readings;
+    let (earliest, latest) = (((nodes - 1) / 2).saturating_sub(missing), (nodes / 2).min(readings.saturating_sub(1)));
+    (readings * 2 > nodes).then(|| [clocks[earliest], clocks[latest]])
 }
 
 #[cfg(test)]
@@ -106,23 +106,27 @@ mod tests {
     #[test]
     fn one_wrong_clock_of_three_moves_nothing() {
         let hour = 3_600_000;
-        assert_eq!(median(vec![8 * hour, 5, 0], 3), Some([5, 5]));
-        assert_eq!(median(vec![-8 * hour, 5, 0], 3), Some([0, 0]));
-        assert_eq!(median(vec![5, 0], 3), Some([0, 5]), "a majority");
-        assert_eq!(median(vec![0], 3), None);
-        assert_eq!(median(vec![8 * hour, 9 * hour, 5, 3, 4], 5), Some([5, 5]));
-        assert_eq!(median(vec![8 * hour, 9 * hour, 5], 5), Some([5, 9 * hour]), "the other two may be right, too");
-        assert_eq!(median(vec![8 * hour, 9 * hour, 5, 4], 5), Some([5, 8 * hour]));
-        assert_eq!(median(vec![7], 1), Some([7, 7]));
-        assert_eq!(median(vec![7], 0), Some([7, 7]), "no other node reports its clock");
+        assert_eq!(median_bounds(vec![8 * hour, 5, 0], 3), Some([5, 5]));
+        assert_eq!(median_bounds(vec![-8 * hour, 5, 0], 3), Some([0, 0]));
+        assert_eq!(median_bounds(vec![5, 0], 3), Some([0, 5]), "a majority");
+        assert_eq!(median_bounds(vec![0], 3), None);
+        assert_eq!(median_bounds(vec![8 * hour, 9 * hour, 5, 3, 4], 5), Some([5, 5]));
+        assert_eq!(
+            median_bounds(vec![8 * hour, 9 * hour, 5], 5),
+            Some([5, 9 * hour]),
+            "the other two may be right, too"
+        );
+        assert_eq!(median_bounds(vec![8 * hour, 9 * hour, 5, 4], 5), Some([5, 8 * hour]));
+        assert_eq!(median_bounds(vec![7], 1), Some([7, 7]));
+        assert_eq!(median_bounds(vec![7], 0), Some([7, 7]), "no other node reports its clock");
     }
 
     #[test]
-    fn a_node_that_loses_others_keeps_the_time_that_may_still_be_right() {
-        assert_eq!(narrow(None, [5, 900]), [5, 900]);
-        assert_eq!(narrow(Some([7, 7]), [5, 900]), [7, 7]);
-        assert_eq!(narrow(Some([5, 900]), [6, 6]), [6, 6], "all clocks are reported");
-        assert_eq!(narrow(Some([7, 7]), [8, 900]), [8, 8]);
+    fn the_previous_estimate_is_clamped_when_readings_are_missing() {
+        assert_eq!(clamp_estimate(None, [5, 900]), [5, 900]);
+        assert_eq!(clamp_estimate(Some([7, 7]), [5, 900]), [7, 7]);
+        assert_eq!(clamp_estimate(Some([5, 900]), [6, 6]), [6, 6], "all clocks are reported");
+        assert_eq!(clamp_estimate(Some([7, 7]), [8, 900]), [8, 8]);
     }
 
     #[test]
@@ -132,7 +136,7 @@ mod tests {
         assert!(!clock.is_compared());
         assert_eq!(clock.now_ms(), 1_000_000);
         // A manual clock's monotonic time is its wall time.
-        clock.set_ahead([5, 15_000]);
+        clock.set_offsets([5, 15_000]);
         machine.set(2_000_000);
         assert_eq!((clock.now_ms(), clock.latest_ms(), clock.machine_ms()), (2_000_005, 2_015_000, 2_000_000));
         assert_eq!([2_000_000, 2_000_005, 2_015_000, 2_016_000].map(|t| clock.off_by(t)), [-5, 0, 0, 1000]);

@@ -13,11 +13,11 @@ use anyhow::{Context, bail};
 use crate::env::{Disk, SystemDisk};
 
 /// An exclusive lock on a data directory.
-pub struct Lock(#[allow(dead_code, reason = "held for its lock")] File);
+pub struct DataDirLock(#[allow(dead_code, reason = "held for its lock")] File);
 
-impl Lock {
+impl DataDirLock {
     /// Creates the directory if needed and locks it.
-    pub fn take(dir: &Path) -> anyhow::Result<Self> {
+    pub fn acquire(dir: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
         let path = dir.join("lock");
@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn a_second_process_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Lock::take(dir.path()).unwrap();
-        assert!(Lock::take(dir.path()).is_err());
+        let first = DataDirLock::acquire(dir.path()).unwrap();
+        assert!(DataDirLock::acquire(dir.path()).is_err());
         drop(first);
-        assert!(Lock::take(dir.path()).is_ok());
+        assert!(DataDirLock::acquire(dir.path()).is_ok());
     }
 }

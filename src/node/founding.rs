@@ -13,24 +13,24 @@ use anyhow::{Context, anyhow, bail};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::joining::{self, Joined};
-use super::membership::Door;
-use crate::api::grpc::Waiting;
+use super::joining::{self, JoinedCluster};
+use super::membership::GrpcSocket;
+use crate::api::grpc::PreJoinService;
 use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 
 /// The addresses in the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Contacts {
+pub struct JoinList {
     /// All addresses, in configured order.
     pub all: Vec<String>,
     /// All addresses except this node's.
     pub others: Vec<String>,
 }
 
-impl Contacts {
+impl JoinList {
     /// Parses the setting. `me` is this node's advertised address.
-    pub fn of(join: &str, me: &str) -> Self {
+    pub fn parse(join: &str, me: &str) -> Self {
         let all: Vec<String> = join.split(',').map(str::trim).filter(|a| !a.is_empty()).map(str::to_owned).collect();
         let others = all.iter().filter(|address| *address != me).cloned().collect();
         Self { all, others }
@@ -48,20 +48,20 @@ impl Contacts {
 
 /// Tracks the listed nodes that have not sent a join request yet.
 #[derive(Debug)]
-struct Gathering {
+struct BootstrapBarrier {
     list: Vec<String>,
     missing: Mutex<BTreeSet<String>>,
     complete: Notify,
 }
 
-impl Gathering {
-    fn new(contacts: &Contacts) -> Self {
-        let missing = contacts.others.iter().cloned().collect();
-        Self { list: contacts.all.clone(), missing: Mutex::new(missing), complete: Notify::new() }
+impl BootstrapBarrier {
+    fn new(join_list: &JoinList) -> Self {
+        let missing = join_list.others.iter().cloned().collect();
+        Self { list: join_list.all.clone(), missing: Mutex::new(missing), complete: Notify::new() }
     }
 
     /// Records a join request, and returns the reason why the sender must retry.
-    fn heard(&self, request: &JoinRequest) -> String {
+    fn handle_join(&self, request: &JoinRequest) -> String {
         let (node, here) = (&request.grpc_address, self.list.join(","));
         if request.node != 0 {
             // The sender is already a member and is only announcing its address.
@@ -91,28 +91,28 @@ impl Gathering {
 }
 
 /// Joins the other nodes' cluster. Returns `None` once it is certain that they have none.
-pub async fn join_or_found(
+pub async fn join_or_await_bootstrap(
     peers: &Peers,
-    door: &Door,
-    contacts: &Contacts,
+    socket: &GrpcSocket,
+    join_list: &JoinList,
     request: &JoinRequest,
-) -> anyhow::Result<Option<Joined>> {
-    if contacts.others.is_empty() {
+) -> anyhow::Result<Option<JoinedCluster>> {
+    if join_list.others.is_empty() {
         bail!("setting join names only this node: omit it to create a single-node cluster");
     }
     if request.bucket.is_empty() {
         bail!("setting bucket: required on the first node in join, which sets the bucket for the cluster");
     }
-    let gathering = Arc::new(Gathering::new(contacts));
-    let hearing = Arc::clone(&gathering);
-    let waiting = Waiting::new(move |request: &JoinRequest| hearing.heard(request));
-    let door = door.again().context("share the gRPC socket")?;
-    let server = door.serve(peers::server().add_service(waiting.server()), true);
-    tracing::info!(others = ?contacts.others, "joining the other nodes' cluster, or creating one if they have none");
+    let barrier = Arc::new(BootstrapBarrier::new(join_list));
+    let server_barrier = Arc::clone(&barrier);
+    let waiting = PreJoinService::new(move |request: &JoinRequest| server_barrier.handle_join(request));
+    let socket = socket.try_clone().context("share the gRPC socket")?;
+    let server = socket.serve(peers::server().add_service(waiting.server()), true);
+    tracing::info!(others = ?join_list.others, "joining the other nodes' cluster, or creating one if they have none");
     tokio::select! {
         biased;
-        joined = joining::join(peers, &contacts.others, request) => joined.map(Some),
-        () = gathering.complete.notified() => Ok(None),
+        joined = joining::join(peers, &join_list.others, request) => joined.map(Some),
+        () = barrier.complete.notified() => Ok(None),
         ended = server => Err(anyhow!("the gRPC server ended while waiting for a cluster: {ended:?}")),
     }
 }
@@ -123,45 +123,45 @@ mod tests {
 
     const LIST: &str = "n0:9095, n1:9095,n2:9095,";
 
-    fn asks(from: &str, list: &str) -> JoinRequest {
-        let join = Contacts::of(list, from).all;
+    fn join_request(from: &str, list: &str) -> JoinRequest {
+        let join = JoinList::parse(list, from).all;
         JoinRequest { grpc_address: from.to_owned(), join, ..JoinRequest::default() }
     }
 
-    fn complete(gathering: &Gathering) -> bool {
-        gathering.missing.lock().is_empty()
+    fn complete(barrier: &BootstrapBarrier) -> bool {
+        barrier.missing.lock().is_empty()
     }
 
     #[test]
     fn only_the_first_node_of_the_list_makes_a_cluster() {
-        let first = Contacts::of(LIST, "n0:9095");
+        let first = JoinList::parse(LIST, "n0:9095");
         assert!(first.is_first() && first.others == ["n1:9095", "n2:9095"]);
-        assert!(!Contacts::of(LIST, "n1:9095").is_first());
-        assert!(!Contacts::of(LIST, "n3:9095").is_first(), "a node that is not named only joins");
-        assert!(Contacts::of(" ,", "n0:9095").is_empty() && !Contacts::of("", "n0:9095").is_first());
+        assert!(!JoinList::parse(LIST, "n1:9095").is_first());
+        assert!(!JoinList::parse(LIST, "n3:9095").is_first(), "a node that is not named only joins");
+        assert!(JoinList::parse(" ,", "n0:9095").is_empty() && !JoinList::parse("", "n0:9095").is_first());
     }
 
     #[test]
     fn a_cluster_is_made_only_after_every_other_node_asked_with_the_same_list() {
-        let gathering = Gathering::new(&Contacts::of(LIST, "n0:9095"));
-        let said = gathering.heard(&asks("n1:9095", LIST));
-        assert!(said.contains("n2:9095") && !said.contains("n1:9095"), "{said}");
-        gathering.heard(&asks("n1:9095", LIST));
-        gathering.heard(&asks("n9:9095", LIST));
-        assert!(!complete(&gathering), "duplicate and unlisted senders do not count");
-        gathering.heard(&asks("n2:9095", LIST));
-        assert!(complete(&gathering));
+        let barrier = BootstrapBarrier::new(&JoinList::parse(LIST, "n0:9095"));
+        let response = barrier.handle_join(&join_request("n1:9095", LIST));
+        assert!(response.contains("n2:9095") && !response.contains("n1:9095"), "{response}");
+        barrier.handle_join(&join_request("n1:9095", LIST));
+        barrier.handle_join(&join_request("n9:9095", LIST));
+        assert!(!complete(&barrier), "duplicate and unlisted senders do not count");
+        barrier.handle_join(&join_request("n2:9095", LIST));
+        assert!(complete(&barrier));
     }
 
     #[test]
     fn a_node_with_another_list_does_not_count() {
-        let gathering = Gathering::new(&Contacts::of("n0:9095,n1:9095", "n0:9095"));
+        let barrier = BootstrapBarrier::new(&JoinList::parse("n0:9095,n1:9095", "n0:9095"));
         for list in ["n1:9095,n0:9095", "n0:9095,n1:9095,n2:9095", ""] {
-            let said = gathering.heard(&asks("n1:9095", list));
-            assert!(said.contains("lists differ"), "{said}");
-            assert!(!complete(&gathering), "{list}");
+            let response = barrier.handle_join(&join_request("n1:9095", list));
+            assert!(response.contains("lists differ"), "{response}");
+            assert!(!complete(&barrier), "{list}");
         }
-        gathering.heard(&asks("n1:9095", "n0:9095,n1:9095"));
-        assert!(complete(&gathering));
+        barrier.handle_join(&join_request("n1:9095", "n0:9095,n1:9095"));
+        assert!(complete(&barrier));
     }
 }

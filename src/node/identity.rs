@@ -20,7 +20,7 @@ const FILE: &str = "node.json";
 
 /// The contents of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The cluster's id.
     pub cluster: String,
     /// The node's id, or 0 while its join request is pending.
@@ -31,7 +31,7 @@ pub struct Identity {
     pub bucket: String,
 }
 
-impl Identity {
+impl NodeIdentity {
     pub fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
         Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket }
     }
@@ -62,24 +62,24 @@ impl Identity {
     }
 
     /// Durably removes the identity from a data directory.
-    pub fn forget(dir: &Path) -> anyhow::Result<()> {
+    pub fn remove(dir: &Path) -> anyhow::Result<()> {
         let path = dir.join(FILE);
-        let gone = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
-        gone.with_context(|| format!("remove {}", path.display()))
+        let removed = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
+        removed.with_context(|| format!("remove {}", path.display()))
     }
 
     /// Durably writes the identity to a data directory.
     pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let (path, temp): (PathBuf, PathBuf) = (dir.join(FILE), dir.join("node.json.tmp"));
         let text = serde_json::to_vec_pretty(self).context("BUG: cannot serialise the node identity")?;
-        let kept = || {
+        let persist = || {
             let mut file = File::create(&temp)?;
             file.write_all(&text)?;
             file.sync_all()?;
             fs::rename(&temp, &path)?;
             File::open(dir)?.sync_all()
         };
-        kept().with_context(|| format!("write {}", path.display()))
+        persist().with_context(|| format!("write {}", path.display()))
     }
 }
 
@@ -88,16 +88,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_finds_itself_again_and_a_damaged_file_is_not_taken_for_a_new_node() {
+    fn an_identity_round_trips_and_a_damaged_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Identity::read(dir.path()).unwrap(), None);
-        let me = Identity::new("c".into(), NodeId(3), ReplicaId(u64::MAX), "file:///b".into());
+        assert_eq!(NodeIdentity::read(dir.path()).unwrap(), None);
+        let me = NodeIdentity::new("c".into(), NodeId(3), ReplicaId(u64::MAX), "file:///b".into());
         me.write(dir.path()).unwrap();
-        let read = Identity::read(dir.path()).unwrap().unwrap();
+        let read = NodeIdentity::read(dir.path()).unwrap().unwrap();
         assert_eq!((read.meta_replica().unwrap(), &read), (ReplicaId(u64::MAX), &me));
-        Identity::forget(dir.path()).unwrap();
-        assert_eq!(Identity::read(dir.path()).unwrap(), None);
+        NodeIdentity::remove(dir.path()).unwrap();
+        assert_eq!(NodeIdentity::read(dir.path()).unwrap(), None);
         fs::write(dir.path().join(FILE), "{").unwrap();
-        assert!(Identity::read(dir.path()).is_err());
+        assert!(NodeIdentity::read(dir.path()).is_err());
     }
 }

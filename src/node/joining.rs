@@ -12,8 +12,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tonic::Code;
 
-use super::Refused;
-use super::identity::Identity;
+use super::PermanentFailure;
+use super::identity::NodeIdentity;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::failure::Kind;
@@ -21,99 +21,101 @@ use crate::proto::v1::{JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
 /// Initial and maximum delay between rounds over the addresses. The delay doubles each round.
-const WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 
 /// Timeout of one request. The cluster may be electing a leader.
-const ANSWER: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a successful join.
-pub struct Joined {
-    pub identity: Identity,
+pub struct JoinedCluster {
+    pub identity: NodeIdentity,
     /// The gRPC addresses of the cluster's nodes.
     pub nodes: Vec<(NodeId, String)>,
 }
 
 /// Tries the addresses in turn until one accepts or rejects the request.
-pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<Joined> {
-    let mut wait = WAITS.0;
+pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<JoinedCluster> {
+    let mut wait = RETRY_BACKOFF.0;
     loop {
         for address in addresses {
-            match ask(peers, address, request).await? {
-                Said::Yes(reply) => return joined(reply),
-                Said::No(refusal) => return Err(Refused(format!("join {address}: {}", refusal.why)).into()),
-                Said::NotYet(reason) => tracing::info!(address, reason, "cannot join yet"),
+            match send_request(peers, address, request).await? {
+                JoinOutcome::Accepted(reply) => return joined(reply),
+                JoinOutcome::Rejected(refusal) => {
+                    return Err(PermanentFailure(format!("join {address}: {}", refusal.why)).into());
+                }
+                JoinOutcome::Retry(reason) => tracing::info!(address, reason, "cannot join yet"),
             }
         }
         tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(WAITS.1);
+        wait = (wait * 2).min(RETRY_BACKOFF.1);
     }
 }
 
 /// Announces a member's address to all `addresses` concurrently. Returns `Some(Err)` if its cluster rejects it or only
 /// other clusters respond, and `None` if there is no definite response.
-pub async fn tell(
+pub async fn announce(
     peers: &Peers,
     addresses: impl Iterator<Item = String>,
     request: &JoinRequest,
-) -> Option<Result<(), Refusal>> {
-    let asked = addresses.map(|address| async move { (ask(peers, &address, request).await, address) });
-    let mut answers: FuturesUnordered<_> = asked.collect();
-    let mut by_another = None;
-    while let Some((answer, address)) = answers.next().await {
-        match answer {
-            Ok(Said::Yes(_)) => return Some(Ok(())),
-            Ok(Said::No(refusal)) if refusal.cluster == request.cluster => return Some(Err(refusal)),
-            Ok(Said::No(refusal)) => by_another = Some(Err(refusal)),
-            Ok(Said::NotYet(reason)) => tracing::debug!(address, reason, "cannot announce this node's address"),
+) -> Option<Result<(), JoinRejection>> {
+    let requests = addresses.map(|address| async move { (send_request(peers, &address, request).await, address) });
+    let mut responses: FuturesUnordered<_> = requests.collect();
+    let mut foreign_rejection = None;
+    while let Some((response, address)) = responses.next().await {
+        match response {
+            Ok(JoinOutcome::Accepted(_)) => return Some(Ok(())),
+            Ok(JoinOutcome::Rejected(refusal)) if refusal.cluster == request.cluster => return Some(Err(refusal)),
+            Ok(JoinOutcome::Rejected(refusal)) => foreign_rejection = Some(Err(refusal)),
+            Ok(JoinOutcome::Retry(reason)) => tracing::debug!(address, reason, "cannot announce this node's address"),
             Err(e) => tracing::warn!(address, error = %e, "cannot announce this node's address"),
         }
     }
-    by_another
+    foreign_rejection
 }
 
 /// A permanent rejection.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct JoinRejection {
     /// The responder's cluster id. Earlier releases leave it empty.
     pub cluster: String,
     pub why: String,
 }
 
 /// The outcome of one join request.
-enum Said {
-    Yes(JoinReply),
-    No(Refusal),
+enum JoinOutcome {
+    Accepted(JoinReply),
+    Rejected(JoinRejection),
     /// A transient failure, with its reason.
-    NotYet(String),
+    Retry(String),
 }
 
 /// Sends one request. An error means that no request to this address can ever succeed.
-async fn ask(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Result<Said> {
+async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> anyhow::Result<JoinOutcome> {
     let mut client = peers.at(address).map_err(|e| anyhow!("setting join: {e}"))?;
-    let answer = match tokio::time::timeout(ANSWER, client.join(request.clone())).await {
-        Err(_) => return Ok(Said::NotYet("request timed out".to_owned())),
+    let response = match tokio::time::timeout(REQUEST_TIMEOUT, client.join(request.clone())).await {
+        Err(_) => return Ok(JoinOutcome::Retry("request timed out".to_owned())),
         Ok(Err(status)) if status.code() == Code::Unimplemented => bail!("join {address}: {}", status.message()),
         // gRPC reports an HTTP/1.1 response with this message.
         Ok(Err(status)) if status.message().contains("invalid compression flag") => {
-            return Ok(Said::NotYet("it speaks HTTP, not gRPC: name the other node's `grpc` address".to_owned()));
+            return Ok(JoinOutcome::Retry("it speaks HTTP, not gRPC: name the other node's `grpc` address".to_owned()));
         }
-        Ok(Err(status)) => return Ok(Said::NotYet(status.message().to_owned())),
+        Ok(Err(status)) => return Ok(JoinOutcome::Retry(status.message().to_owned())),
         Ok(Ok(reply)) => reply.into_inner(),
     };
-    Ok(match answer.failure {
+    Ok(match response.failure {
         Some(failure) if failure.kind() == Kind::Invalid => {
-            Said::No(Refusal { cluster: answer.cluster, why: failure.message })
+            JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, why: failure.message })
         }
-        Some(failure) => Said::NotYet(failure.message),
-        None => Said::Yes(answer),
+        Some(failure) => JoinOutcome::Retry(failure.message),
+        None => JoinOutcome::Accepted(response),
     })
 }
 
-fn joined(reply: JoinReply) -> anyhow::Result<Joined> {
+fn joined(reply: JoinReply) -> anyhow::Result<JoinedCluster> {
     if reply.node == 0 || reply.cluster.is_empty() || reply.meta_replica == 0 {
         bail!("the join response has no node id: does the cluster run a different release?");
     }
     let (node, replica) = (NodeId(reply.node), ReplicaId(reply.meta_replica));
     let nodes = reply.nodes.into_iter().map(|at| (NodeId(at.node), at.grpc)).collect();
-    Ok(Joined { identity: Identity::new(reply.cluster, node, replica, reply.bucket), nodes })
+    Ok(JoinedCluster { identity: NodeIdentity::new(reply.cluster, node, replica, reply.bucket), nodes })
 }

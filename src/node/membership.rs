@@ -22,14 +22,14 @@ use anyhow::{Context, anyhow, bail};
 use tokio::net::TcpListener;
 use tonic::transport::server::{Router, TcpIncoming};
 
-use super::announce::HINT;
+use super::announce::REJOIN_HINT;
 use super::bucket;
-use super::founding::{self, Contacts};
-use super::identity::Identity;
-use super::{Refused, joining};
+use super::founding::{self, JoinList};
+use super::identity::NodeIdentity;
+use super::{PermanentFailure, joining};
 use crate::config::Config;
 use crate::env::{Clock, Rng, SystemRng};
-use crate::meta::{self, Answer, ClusterId, Command, Init, META, Views, protocol, rebuild};
+use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
 use crate::peers::tls::Tls;
 use crate::peers::{self, Peers};
@@ -38,14 +38,14 @@ use crate::raft::{Bootstrap, Group, Host, ReplicaId};
 use crate::store::{self, Bucket, Tables};
 
 /// The id of the node that bootstraps a cluster.
-const FIRST: NodeId = NodeId(1);
+const FIRST_NODE_ID: NodeId = NodeId(1);
 /// Directory of the log and the snapshots, in the data directory.
-pub const LOG: &str = "raft";
+pub const RAFT_DIR: &str = "raft";
 /// How often a joining node logs that it is still waiting.
-const STILL_WAITING: Duration = Duration::from_secs(5);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The bound gRPC socket and its advertised address.
-pub struct Door {
+pub struct GrpcSocket {
     listener: TcpListener,
     /// Authenticates connecting nodes.
     tls: Option<Tls>,
@@ -53,7 +53,7 @@ pub struct Door {
     pub address: String,
 }
 
-impl Door {
+impl GrpcSocket {
     /// Binds the gRPC socket.
     pub async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(config.grpc).await;
@@ -66,62 +66,62 @@ impl Door {
                 ));
             }
             "" => bound.to_string(),
-            told => told.to_owned(),
+            advertised => advertised.to_owned(),
         };
         Ok(Self { listener, tls, address })
     }
 
     /// Duplicates the socket for a temporary server that stops before the main one starts.
-    pub fn again(&self) -> std::io::Result<Self> {
+    pub fn try_clone(&self) -> std::io::Result<Self> {
         let listener = TcpListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
         Ok(Self { listener, tls: self.tls.clone(), address: self.address.clone() })
     }
 
     /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
-    pub async fn serve(self, server: Router, for_now: bool) -> Result<(), tonic::transport::Error> {
+    pub async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
         let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
         // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
-        let told = std::future::pending::<()>;
-        match (self.tls, for_now) {
+        let never = std::future::pending::<()>;
+        match (self.tls, is_temporary) {
             (None, false) => server.serve_with_incoming(incoming).await,
-            (None, true) => server.serve_with_incoming_shutdown(incoming, told()).await,
+            (None, true) => server.serve_with_incoming_shutdown(incoming, never()).await,
             (Some(tls), false) => server.serve_with_incoming(tls.incoming(incoming)).await,
-            (Some(tls), true) => server.serve_with_incoming_shutdown(tls.incoming(incoming), told()).await,
+            (Some(tls), true) => server.serve_with_incoming_shutdown(tls.incoming(incoming), never()).await,
         }
     }
 }
 
 /// Returns this node's identity, joining the configured cluster first if necessary. `None` means that this node must
 /// bootstrap a cluster.
-pub async fn identify(config: &Config, peers: &Peers, door: &Door) -> anyhow::Result<Option<Identity>> {
-    let known = Identity::read(&config.data_dir)?;
-    let contacts = Contacts::of(&config.join, &door.address);
-    let asking = match known {
+pub async fn identify(config: &Config, peers: &Peers, socket: &GrpcSocket) -> anyhow::Result<Option<NodeIdentity>> {
+    let known = NodeIdentity::read(&config.data_dir)?;
+    let join_list = JoinList::parse(&config.join, &socket.address);
+    let provisional = match known {
         Some(known) if known.is_member() => return Ok(Some(known)),
-        Some(asking) => asking,
-        None if contacts.is_empty() => return Ok(None),
+        Some(provisional) => provisional,
+        None if join_list.is_empty() => return Ok(None),
         // A joining node gets its id before it has a log, so this node was interrupted while bootstrapping.
-        None if contacts.is_first() && config.data_dir.join(LOG).exists() => return Ok(None),
+        None if join_list.is_first() && config.data_dir.join(RAFT_DIR).exists() => return Ok(None),
         None => {
             // Persist the replica id before sending it, so the cluster recognises a retry after a lost response.
             let replica = ReplicaId(SystemRng.next_u64().max(1));
-            let asking = Identity::new(String::new(), NodeId(0), replica, config.bucket.clone());
-            asking.write(&config.data_dir)?;
-            asking
+            let provisional = NodeIdentity::new(String::new(), NodeId(0), replica, config.bucket.clone());
+            provisional.write(&config.data_dir)?;
+            provisional
         }
     };
-    if contacts.is_empty() {
+    if join_list.is_empty() {
         return Err(anyhow!("setting join: required, because this node has already started to join a cluster"));
     }
-    let mut request = request(config, &door.address);
-    request.meta_replica = asking.meta_replica()?.0;
-    request.join.clone_from(&contacts.all);
-    let joined = match contacts.is_first() {
-        true => founding::join_or_found(peers, door, &contacts, &request).await?,
-        false => Some(joining::join(peers, &contacts.others, &request).await?),
+    let mut request = request(config, &socket.address);
+    request.meta_replica = provisional.meta_replica()?.0;
+    request.join.clone_from(&join_list.all);
+    let joined = match join_list.is_first() {
+        true => founding::join_or_await_bootstrap(peers, socket, &join_list, &request).await?,
+        false => Some(joining::join(peers, &join_list.others, &request).await?),
     };
     let Some(joined) = joined else {
-        Identity::forget(&config.data_dir)?;
+        NodeIdentity::remove(&config.data_dir)?;
         return Ok(None);
     };
     joined.identity.write(&config.data_dir)?;
@@ -146,14 +146,14 @@ pub fn request(config: &Config, address: &str) -> JoinRequest {
 }
 
 /// The node's id before its log is opened.
-pub fn node_of(identity: Option<&Identity>) -> NodeId {
-    identity.map_or(FIRST, Identity::node)
+pub fn node_of(identity: Option<&NodeIdentity>) -> NodeId {
+    identity.map_or(FIRST_NODE_ID, NodeIdentity::node)
 }
 
 /// Starts the local meta replica.
-pub async fn start_meta(host: &Host, identity: Option<&Identity>) -> anyhow::Result<(Group, Views)> {
-    let (machine, views) = meta::Machine::new();
-    let replica = identity.map(Identity::meta_replica).transpose()?;
+pub async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> anyhow::Result<(Group, Views)> {
+    let (machine, views) = meta::MetaMachine::new();
+    let replica = identity.map(NodeIdentity::meta_replica).transpose()?;
     let bootstrap = match (replica, host.stored_replica(META)) {
         (None, _) => Bootstrap::SingleVoter,
         (Some(replica), None) => Bootstrap::Joining { replica },
@@ -166,9 +166,9 @@ pub async fn start_meta(host: &Host, identity: Option<&Identity>) -> anyhow::Res
 }
 
 /// Bootstraps a single-node cluster with the tables already in the bucket. Does nothing if the cluster exists.
-pub async fn make_cluster(
+pub async fn bootstrap_cluster(
     config: &Config,
-    door: &Door,
+    socket: &GrpcSocket,
     meta: &Group,
     views: &Views,
     tables: &Tables,
@@ -178,15 +178,15 @@ pub async fn make_cluster(
     }
     let restored = match rebuild::restore(tables).await {
         // An operator must investigate first.
-        Err(e @ store::Error::Foreign { .. }) => return Err(Refused(e.to_string()).into()),
+        Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,
     };
     let found = restored.tables.len();
     let node = meta::Node {
-        id: FIRST,
+        id: FIRST_NODE_ID,
         name: config.node_name.clone(),
         zone: config.zone.clone(),
-        grpc: door.address.clone(),
+        grpc: socket.address.clone(),
         http: config.http.to_string(),
         version: protocol::announced_version(),
         meta_replica: Some(meta.replica()),
@@ -203,8 +203,8 @@ pub async fn make_cluster(
         tables: restored.tables,
     };
     let applied = meta.propose(Command::Init(init).encode()).await.context("create the cluster")?;
-    match Answer::decode(&applied.reply)? {
-        Answer::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
+    match MetaReply::decode(&applied.reply)? {
+        MetaReply::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
         _ => {
             tracing::info!(shards = config.shards, tables = found, "created a single-node cluster");
             Ok(())
@@ -213,25 +213,30 @@ pub async fn make_cluster(
 }
 
 /// Claims the bucket, then writes the identity of a node that bootstrapped its cluster, now or in an earlier release.
-pub async fn remember(config: &Config, bucket: &Bucket, meta: &Group, views: &Views) -> anyhow::Result<Identity> {
+pub async fn persist_identity(
+    config: &Config,
+    bucket: &Bucket,
+    meta: &Group,
+    views: &Views,
+) -> anyhow::Result<NodeIdentity> {
     let state = views.current();
     let cluster = state.cluster.context("BUG: a cluster without an id")?.to_string();
-    bucket::keep(bucket, &cluster, true).await?;
+    bucket::verify_owner(bucket, &cluster, true).await?;
     let url = if state.bucket.is_empty() { config.bucket.clone() } else { state.bucket.clone() };
-    let me = Identity::new(cluster, FIRST, meta.replica(), url);
+    let me = NodeIdentity::new(cluster, FIRST_NODE_ID, meta.replica(), url);
     me.write(&config.data_dir)?;
     Ok(me)
 }
 
 /// Sets the identity that this node presents to its peers.
-pub fn introduce(peers: &Peers, me: &Identity) {
+pub fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
     peers.identify(peers::Identity { cluster: me.cluster.clone(), node: me.node() });
 }
 
 /// Waits until this node appears in its local view of meta.
-pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -> anyhow::Result<()> {
+pub async fn wait_until_member(meta: &meta::Client, me: &NodeIdentity, clock: &Arc<dyn Clock>) -> anyhow::Result<()> {
     let mut views = meta.views.clone();
-    let mut said = clock.monotonic();
+    let mut logged_at = clock.monotonic();
     loop {
         let state = views.current();
         if state.nodes.contains_key(&me.node()) {
@@ -239,14 +244,15 @@ pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -
         }
         // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
         if state.next_node > me.node().0 {
-            let why = format!("the cluster does not take this node back: node {} was removed. {HINT}", me.node());
-            return Err(Refused(why).into());
+            let why =
+                format!("the cluster does not take this node back: node {} was removed. {REJOIN_HINT}", me.node());
+            return Err(PermanentFailure(why).into());
         }
-        if clock.monotonic().saturating_sub(said) >= STILL_WAITING {
-            said = clock.monotonic();
+        if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
+            logged_at = clock.monotonic();
             tracing::info!("waiting for the cluster's state from its leader");
         }
-        if let Ok(None) = tokio::time::timeout(STILL_WAITING, views.changed()).await {
+        if let Ok(None) = tokio::time::timeout(WAIT_LOG_INTERVAL, views.changed()).await {
             return Err(anyhow!("meta stopped"));
         }
     }
@@ -255,7 +261,7 @@ pub async fn enter(meta: &meta::Client, me: &Identity, clock: &Arc<dyn Clock>) -
 /// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
 /// the removal and transfer leadership. An address announced directly is kept until meta's record of it changes: if all
 /// nodes have moved, meta's addresses are outdated.
-pub async fn follow_addresses(peers: Peers, mut views: Views) {
+pub async fn sync_addresses(peers: Peers, mut views: Views) {
     let mut known = BTreeMap::new();
     loop {
         for node in views.current().nodes.values() {
@@ -274,13 +280,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_that_joins_says_where_it_can_be_reached() {
+    async fn a_joining_node_must_advertise_a_reachable_address() {
         let mut config = Config { grpc: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
-        assert!(Door::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "fine without join");
+        assert!(GrpcSocket::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "fine without join");
         config.join = "n0:9095".to_owned();
-        let error = Door::open(&config, None).await.err().unwrap().to_string();
+        let error = GrpcSocket::open(&config, None).await.err().unwrap().to_string();
         assert!(error.starts_with("setting grpc_advertise: other nodes cannot reach 0.0.0.0:"), "{error}");
         config.grpc_advertise = "n1:9095".to_owned();
-        assert_eq!(Door::open(&config, None).await.unwrap().address, "n1:9095");
+        assert_eq!(GrpcSocket::open(&config, None).await.unwrap().address, "n1:9095");
     }
 }

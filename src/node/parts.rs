@@ -19,30 +19,30 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 
 use super::announce::Announcer;
-use super::clocks::{self, ClockKeeper};
-use super::identity::Identity;
+use super::clocks::{self, ClockSynchroniser};
+use super::identity::NodeIdentity;
 use super::members::Reconciler;
-use super::membership::{self, Door};
-use super::pulse::PulseTaker;
-use super::quiet::{self, Quiet};
-use super::replicas::Replicas;
-use super::succession::Succession;
-use super::successor::Successor;
-use super::{Refused, background, bucket};
+use super::membership::{self, GrpcSocket};
+use super::pulse::Prober;
+use super::quiet::{self, Quiescer};
+use super::replicas::ReplicaManager;
+use super::succession::Failover;
+use super::successor::ReplacementNode;
+use super::{PermanentFailure, background, bucket};
 use crate::alerting;
 use crate::api::grpc;
-use crate::api::http::{About, Readiness};
+use crate::api::http::{ProcessInfo, Readiness};
 use crate::block;
 use crate::compact::{self, CompactOptions, Compactor};
 use crate::config::LiveConfig;
 use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
-use crate::ingest::distributor::{Distributor, Ways, over};
+use crate::ingest::distributor::{Distributor, DistributorContext, peer_row_sender};
 use crate::ingest::flush::{FlushOptions, Flusher};
 use crate::ingest::gate::{Gate, GateOptions};
 use crate::ingest::history::HistoryWriter;
-use crate::ingest::rates::Rates;
-use crate::ingest::rooms::{self, Rooms};
+use crate::ingest::rates::RateLimiter;
+use crate::ingest::rooms::{self, SeriesQuotas};
 use crate::ingest::senders::SenderClocks;
 use crate::ingest::series_budget::SeriesBudgets;
 use crate::ingest::{self, Ingest, Shards};
@@ -51,12 +51,12 @@ use crate::model::time::WINDOW_MS;
 use crate::peers::tls::Tls;
 use crate::peers::{self, Peers};
 use crate::promql::exec::control::Limits;
-use crate::query::blocks::Blocks;
+use crate::query::blocks::BlockReaders;
 use crate::query::budget::NodeBudget;
-use crate::query::evaluate::evaluate_through;
-use crate::query::serve::ask_through;
+use crate::query::evaluate::evaluate_rpc;
+use crate::query::serve::read_head_rpc;
 use crate::query::stored::StoredReader;
-use crate::query::{self, HeadServer, Leaf, Queries, QueryOptions, Remote};
+use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
 use crate::raft::{self, Group, Host, HostOptions, Router};
 use crate::store::cache::{CacheConfig, CachedStore};
 use crate::store::catalog::{TableRules, TableSchema};
@@ -65,27 +65,27 @@ use crate::store::{self, Bucket, Tables};
 /// Version of the tables' columns and rules.
 const SCHEMA_VERSION: u32 = 2;
 /// Open block readers get the cache memory divided by this.
-const READER_SHARE: u64 = 2;
+const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a window stays in memory waiting for late samples.
-const LATE_MS: i64 = WINDOW_MS / 2;
+const MAX_LATE_WAIT_MS: i64 = WINDOW_MS / 2;
 
 /// The dependencies shared by the roles.
-pub struct Parts {
+pub struct Components {
     pub config: LiveConfig,
     pub clock: Arc<dyn Clock>,
     pub host: Host,
     pub bucket: Bucket,
-    pub me: Identity,
+    pub me: NodeIdentity,
     pub roles: Arc<OnceLock<grpc::Roles>>,
     pub tables: Arc<Tables>,
     pub meta: meta::Client,
     pub leases: Arc<Leases>,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    pub alerting: alerting::Shared,
+    pub alerting: alerting::AlertingStateHandle,
     pub metrics: Metrics,
 }
 
@@ -117,7 +117,7 @@ impl Metrics {
     }
 }
 
-impl Parts {
+impl Components {
     /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
     pub async fn open(
         config: LiveConfig,
@@ -127,74 +127,75 @@ impl Parts {
         refused: Arc<SetOnce<String>>,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<Self> {
-        let (peers, door) = (Peers::over(tls.clone()), Door::open(&config, tls).await?);
-        let known = membership::identify(&config, &peers, &door).await?;
-        let bucket = bucket::open(&config, known.as_ref()).await?;
-        let is_begun = config.data_dir.join(membership::LOG).exists();
-        match &known {
+        let (peers, socket) = (Peers::over(tls.clone()), GrpcSocket::open(&config, tls).await?);
+        let identity = membership::identify(&config, &peers, &socket).await?;
+        let bucket = bucket::open(&config, identity.as_ref()).await?;
+        let has_log = config.data_dir.join(membership::RAFT_DIR).exists();
+        match &identity {
             Some(me) => {
-                bucket::keep(&bucket, &me.cluster, bucket::may_claim(&bucket)).await?;
+                bucket::verify_owner(&bucket, &me.cluster, bucket::may_claim(&bucket)).await?;
             }
             // Check before creating the log, so that a node rejected here can still join another cluster.
-            None if !is_begun => bucket::probe(&bucket, &config, false).await?,
+            None if !has_log => bucket::probe(&bucket, &config, false).await?,
             None => {}
         }
-        let mut options = HostOptions::new(config.data_dir.join(membership::LOG), membership::node_of(known.as_ref()));
+        let mut options =
+            HostOptions::new(config.data_dir.join(membership::RAFT_DIR), membership::node_of(identity.as_ref()));
         options.segment_bytes = config.raft.segment_bytes.0;
         options.snapshot_log_bytes = config.raft.snapshot_log_bytes.0;
         let pace = config.raft.snapshot_send_bytes_per_second.0;
-        let router = Arc::new(Router::over(peers.clone()).paced(pace));
+        let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(pace));
         let (disk, rng) = (Arc::new(SystemDisk), Arc::new(SystemRng));
         let host = Host::open_with_router(options, disk, Arc::clone(&clock), rng, metrics.raft.clone(), router)
             .await
             .with_context(|| format!("open the log in {}", config.data_dir.display()))?;
-        let (group, views) = membership::start_meta(&host, known.as_ref()).await?;
-        let me = match known {
+        let (group, views) = membership::start_meta(&host, identity.as_ref()).await?;
+        let me = match identity {
             Some(me) => me,
             None => {
-                if is_begun {
+                if has_log {
                     bucket::probe(&bucket, &config, views.current().cluster.is_some()).await?;
                 }
                 let tables = Tables::new(bucket.clone(), metrics.store.clone());
-                membership::make_cluster(&config, &door, &group, &views, &tables).await?;
-                membership::remember(&config, &bucket, &group, &views).await?
+                membership::bootstrap_cluster(&config, &socket, &group, &views, &tables).await?;
+                membership::persist_identity(&config, &bucket, &group, &views).await?
             }
         };
-        membership::introduce(&peers, &me);
+        membership::set_peer_identity(&peers, &me);
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
         let roles = Arc::new(OnceLock::new());
         let service =
-            grpc::Service { peers: peers.clone(), host: host.clone(), meta: meta.clone(), roles: roles.clone() };
-        let (address, server) = (door.address.clone(), peers::server().add_service(service.server()));
+            grpc::PeerService { peers: peers.clone(), host: host.clone(), meta: meta.clone(), roles: roles.clone() };
+        let (address, server) = (socket.address.clone(), peers::server().add_service(service.server()));
         background.spawn(async move {
-            if let Err(e) = door.serve(server, false).await {
+            if let Err(e) = socket.serve(server, false).await {
                 tracing::error!(error = %e, "the gRPC server failed");
             }
         });
-        background.spawn(membership::follow_addresses(peers, meta.views.clone()));
-        let told = Arc::clone(&refused);
+        background.spawn(membership::sync_addresses(peers, meta.views.clone()));
+        let rejection = Arc::clone(&refused);
         let announcer = Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), refused };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn(announcer.run());
         tokio::select! {
-            entered = membership::enter(&meta, &me, &clock) => entered?,
-            why = told.wait() => return Err(Refused(why.clone()).into()),
+            entered = membership::wait_until_member(&meta, &me, &clock) => entered?,
+            why = rejection.wait() => return Err(PermanentFailure(why.clone()).into()),
         }
-        let (bucket, me) = bucket::settle(&config, bucket, me, &meta).await?;
+        let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         let tables = Arc::new(Tables::new(bucket.clone(), metrics.store.clone()));
         let leases = Leases::new(me.node(), meta.clone());
         background.spawn(Arc::clone(&leases).run());
         let budgets = SeriesBudgets::default();
-        let alerting = alerting::Shared::default();
+        let alerting = alerting::AlertingStateHandle::default();
         Ok(Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics })
     }
 
     /// Starts probing the other nodes and synchronising cluster time.
-    pub fn compare_clocks(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
+    pub fn start_clock_sync(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
-        let (pulses, metrics) = (peers.pulses(), self.metrics.clocks.clone());
-        background.spawn(PulseTaker { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
-        background.spawn(ClockKeeper { views, pulses, clock, metrics }.run());
+        let (probes, metrics) = (peers.probes(), self.metrics.clocks.clone());
+        background.spawn(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
+        background.spawn(ClockSynchroniser { views, probes, clock, metrics }.run());
     }
 
     /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
@@ -202,7 +203,7 @@ impl Parts {
         let shards = Shards::default();
         let (me, host, meta) = (self.me.node(), self.host.clone(), self.meta.clone());
         let budgets = self.budgets.clone();
-        let replicas = Replicas {
+        let replicas = ReplicaManager {
             me,
             host: host.clone(),
             shards: shards.clone(),
@@ -210,27 +211,27 @@ impl Parts {
             budgets,
             alerting: self.alerting.clone(),
             clock: Arc::clone(&self.clock),
-            over: Mutex::default(),
+            retired: Mutex::default(),
         };
         let state = self.meta.views.current();
         replicas.resume().await.context("start the shards")?;
         if state.nodes.len() == 1 {
             // No other node can serve the shards, so the first start must wait for them.
-            replicas.settle(&state).await.context("start the shards")?;
+            replicas.reconcile(&state).await.context("start the shards")?;
         }
         background.spawn(replicas.run());
         let (clock, replace_after) = (Arc::clone(&self.clock), self.config.replace_after);
-        let quiet = Quiet {
+        let quiescer = Quiescer {
             host: host.clone(),
-            pulses: meta.peers.pulses(),
+            probes: meta.peers.probes(),
             clock: Arc::clone(&clock),
-            after: self.config.raft.quiesce_after.max(quiet::LEAST),
+            after: self.config.raft.quiesce_after.max(quiet::MIN_IDLE_TIME),
             metrics: self.metrics.raft.clone(),
         };
         let (views, peers) = (meta.views.clone(), meta.peers.clone());
-        background.spawn(Succession { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
+        background.spawn(Failover { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
         if !self.config.raft.quiesce_after.is_zero() {
-            background.spawn(quiet.run());
+            background.spawn(quiescer.run());
         }
         background.spawn(Reconciler { host, meta, clock, replace_after }.run());
         Ok(shards)
@@ -240,8 +241,8 @@ impl Parts {
     pub async fn catch_up(&self) {
         let all = async {
             // Meta goes first, because it lists the groups.
-            is_caught_up(&self.meta.group).await;
-            join_all(self.groups().iter().map(is_caught_up)).await
+            wait_caught_up(&self.meta.group).await;
+            join_all(self.groups().iter().map(wait_caught_up)).await
         };
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all).await.is_ok() {
             return;
@@ -249,24 +250,24 @@ impl Parts {
         tracing::warn!("some groups are behind or have no leader yet");
         let groups = self.groups();
         // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
-        select_all(groups.iter().map(|group| Box::pin(is_caught_up(group)))).await;
+        select_all(groups.iter().map(|group| Box::pin(wait_caught_up(group)))).await;
         // Lagging replicas delay readiness for the same reason. Skip leaderless groups, which may not recover soon.
         join_all(groups.iter().map(|group| async move {
             while group.leader().is_some() && group.read_index().await.is_err() {
-                tokio::time::sleep(CATCH_UP_PAUSE).await;
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
             }
         }))
         .await;
     }
 
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
-    pub fn say_when_ready(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
+    pub fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
         background.spawn(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
-        background.spawn(background::watch_company(meta.clone(), Arc::clone(ready)));
-        let successor = Successor { me, host: self.host.clone(), meta };
-        if successor.is_one() {
-            background.spawn(successor.run(Arc::clone(ready)));
+        background.spawn(background::watch_isolation(meta.clone(), Arc::clone(ready)));
+        let replacement = ReplacementNode { me, host: self.host.clone(), meta };
+        if replacement.is_replacement() {
+            background.spawn(replacement.run(Arc::clone(ready)));
         } else {
             ready.set_ready();
             tracing::info!("ready");
@@ -279,8 +280,8 @@ impl Parts {
         self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
     }
 
-    pub fn about(&self) -> About {
-        About {
+    pub fn about(&self) -> ProcessInfo {
+        ProcessInfo {
             node_name: self.config.node_name.clone(),
             directory: std::env::current_dir().map_or_else(|_| String::new(), |dir| dir.display().to_string()),
             started_ms: self.clock.now_ms(),
@@ -292,8 +293,8 @@ impl Parts {
         let propose = move |entry| {
             let meta = meta.clone();
             Box::pin(async move {
-                let answer = meta.propose_entry(entry).await;
-                answer.map_err(|e| crate::error::Error::new(crate::error::HasKind::kind(&e), e.to_string()))
+                let reply = meta.propose_entry(entry).await;
+                reply.map_err(|e| crate::error::Error::new(crate::error::HasKind::kind(&e), e.to_string()))
             }) as futures::future::BoxFuture<'static, _>
         };
         Copier {
@@ -302,8 +303,8 @@ impl Parts {
             views: self.meta.views.clone(),
             propose: Arc::new(propose),
             schema: Self::schema(),
-            leads: Arc::new(move || group.is_leader()),
-            waits: meta::copier::WAITS,
+            is_leader: Arc::new(move || group.is_leader()),
+            backoff: meta::copier::RETRY_BACKOFF,
             clock: Arc::clone(&self.clock),
             metrics: self.metrics.meta.clone(),
             store_metrics: self.metrics.store.clone(),
@@ -316,8 +317,8 @@ impl Parts {
             tables: Arc::clone(&self.tables),
             meta: self.meta.clone(),
             clock: Arc::clone(&self.clock),
-            age: self.config.store.gc_age,
-            waits: background::sweeps(self.config.store.gc_interval),
+            min_age: self.config.store.gc_age,
+            delays: background::sweep_delays(self.config.store.gc_interval),
             metrics: self.metrics.store.clone(),
         }
     }
@@ -327,7 +328,7 @@ impl Parts {
     fn out_of_order_ms(&self) -> i64 {
         let widest = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(widest);
-        all.fold(widest(&self.config.limits), i64::max).min(LATE_MS)
+        all.fold(widest(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
     }
 
     fn schema() -> TableSchema {
@@ -357,9 +358,9 @@ impl Parts {
                 out_of_order_ms: self.out_of_order_ms(),
             },
             metrics: self.metrics.compact.clone(),
-            pass: tokio::sync::Mutex::default(),
+            pass_lock: tokio::sync::Mutex::default(),
             quarantined: Default::default(),
-            disputes: Default::default(),
+            retention_mismatches: Default::default(),
         }
     }
 
@@ -379,14 +380,14 @@ impl Parts {
             },
             metrics: self.metrics.ingest.clone(),
             pass: tokio::sync::Mutex::default(),
-            wanted: tokio::sync::Notify::new(),
+            trigger: tokio::sync::Notify::new(),
         };
-        let ways = Ways {
+        let routing = DistributorContext {
             me: self.me.node(),
             views: self.meta.views.clone(),
             shards,
-            send: over(self.meta.peers.clone(), config.write.timeout),
-            pulses: self.meta.peers.pulses(),
+            send: peer_row_sender(self.meta.peers.clone(), config.write.timeout),
+            probes: self.meta.peers.probes(),
             timeout: config.write.timeout,
             clock: Arc::clone(&self.clock),
             rng: Arc::new(SystemRng),
@@ -399,27 +400,27 @@ impl Parts {
         };
         let body_bytes = config.write.max_body_bytes.0 as usize;
         let flusher = Arc::new(flusher);
-        let rooms = Rooms {
+        let quotas = SeriesQuotas {
             me: self.me.node(),
             views: self.meta.views.clone(),
-            pulses: self.meta.peers.pulses(),
+            probes: self.meta.peers.probes(),
             shards: flusher.shards.clone(),
             budgets: self.budgets.clone(),
             clock: Arc::clone(&self.clock),
-            ask: rooms::over(self.meta.peers.clone()),
-            homes: Mutex::default(),
+            send: rooms::peer_quota_sender(self.meta.peers.clone()),
+            coordinators: Mutex::default(),
             // Seeded from the clock, so numbers keep increasing across restarts.
             number: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         };
         Ingest {
             config: config.clone(),
-            distributor: Distributor::new(ways),
+            distributor: Distributor::new(routing),
             history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
             elections: Default::default(),
             stored: OnceLock::new(),
             flusher,
-            rooms,
-            rates: Arc::new(Rates::new(Arc::clone(&self.clock))),
+            quotas,
+            rates: Arc::new(RateLimiter::new(Arc::clone(&self.clock))),
             senders: SenderClocks::default(),
             gate: Gate::new(gate, self.metrics.ingest.clone()),
             budgets: self.budgets.clone(),
@@ -433,13 +434,13 @@ impl Parts {
 
     pub async fn cache(&self) -> anyhow::Result<CachedStore> {
         let config = &self.config.store;
-        let memory_bytes = config.cache_memory_bytes.0 - config.cache_memory_bytes.0 / READER_SHARE;
+        let memory_bytes = config.cache_memory_bytes.0 - config.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
         let disk = (config.cache_disk_bytes.0 > 0)
             .then(|| (self.config.data_dir.join("cache"), config.cache_disk_bytes.0 as usize));
         let cluster = self.meta.views.current().cluster.map(|id| id.0.to_string()).unwrap_or_default();
         let namespace = format!("{cluster} {}", self.bucket.url());
         let cache = CacheConfig { memory_bytes: memory_bytes as usize, disk, namespace };
-        let store = Arc::clone(self.bucket.timely().store());
+        let store = Arc::clone(self.bucket.fail_fast().store());
         CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
     }
 
@@ -451,24 +452,24 @@ impl Parts {
 
     /// Builds the reader of stored samples for the write path.
     pub fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
-        let (leaf, node) = (Arc::clone(&queries.leaf), Arc::clone(heads.budget()));
-        StoredReader { leaf, node, max_bytes: self.config.query.max_bytes.0 }
+        let (querier, node) = (Arc::clone(&queries.querier), Arc::clone(heads.budget()));
+        StoredReader { querier, node, max_bytes: self.config.query.max_bytes.0 }
     }
 
     pub fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
         let config = &self.config.query;
-        let readers = self.config.store.cache_memory_bytes.0 / READER_SHARE;
+        let readers = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
         let node = Arc::clone(heads.budget());
-        let leaf = Leaf {
+        let querier = Querier {
             shards,
             tables: Arc::clone(&self.tables),
             meta: self.meta.views.clone(),
-            recent: Some(meta::Recent::new(self.meta.clone())),
-            blocks: Blocks::new(store, readers as usize),
+            recent: Some(meta::MetaBarrier::new(self.meta.clone())),
+            blocks: BlockReaders::new(store, readers as usize),
             config: self.config.clone(),
-            remote: Remote::new(ask_through(self.meta.peers.clone(), heads), Arc::clone(&self.clock))
+            remote: RemoteHeads::new(read_head_rpc(self.meta.peers.clone(), heads), Arc::clone(&self.clock))
                 .watching(self.meta.clone()),
-            evaluate: Some(evaluate_through(self.meta.peers.clone())),
+            evaluate: Some(evaluate_rpc(self.meta.peers.clone())),
         };
         let options = QueryOptions {
             timeout: config.timeout,
@@ -486,14 +487,14 @@ impl Parts {
             features: config.features,
             results_cache_bytes: usize::try_from(config.results_cache_bytes.0).unwrap_or(usize::MAX),
         };
-        Queries::new(Arc::new(leaf), node, options, Arc::clone(&self.clock), self.metrics.query.clone())
+        Queries::new(Arc::new(querier), node, options, Arc::clone(&self.clock), self.metrics.query.clone())
     }
 }
 
 /// Waits until a group has applied all previously acknowledged entries.
-async fn is_caught_up(group: &Group) {
+async fn wait_caught_up(group: &Group) {
     while let Err(e) = group.read_index().await {
         tracing::debug!(group = group.id().0, error = %e, "still catching up");
-        tokio::time::sleep(CATCH_UP_PAUSE).await;
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
     }
 }

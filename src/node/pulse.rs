@@ -15,49 +15,49 @@ use tokio::time::MissedTickBehavior;
 use crate::env::Clock;
 use crate::meta::Views;
 use crate::model::NodeId;
-use crate::peers::{Peers, Pulse, Pulses};
+use crate::peers::{PeerProbe, PeerProbes, Peers};
 
-const INTERVAL: Duration = Duration::from_millis(250);
-const ANSWER: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Keeps the probe results in [`Peers`] up to date.
-pub struct PulseTaker {
+pub struct Prober {
     pub me: NodeId,
     pub views: Views,
     pub peers: Peers,
     pub clock: Arc<dyn Clock>,
 }
 
-impl PulseTaker {
+impl Prober {
     /// Runs until dropped.
     pub async fn run(self) {
-        let pulses = self.peers.pulses();
-        let mut asked = FuturesUnordered::new();
+        let probes = self.peers.probes();
+        let mut in_flight = FuturesUnordered::new();
         let mut waiting = BTreeSet::new();
-        let mut ticks = tokio::time::interval(INTERVAL);
+        let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
                     let state = self.views.current();
-                    pulses.retain(|node| state.has(node));
+                    probes.retain(|node| state.has_node(node));
                     let others = state.nodes.keys().copied().filter(|node| *node != self.me);
-                    asked.extend(others.filter(|node| waiting.insert(*node)).map(|node| self.ask(node, &pulses)));
+                    in_flight.extend(others.filter(|node| waiting.insert(*node)).map(|node| self.probe(node, &probes)));
                 }
-                Some(node) = asked.next() => {
+                Some(node) = in_flight.next() => {
                     waiting.remove(&node);
                 }
             }
         }
     }
 
-    async fn ask(&self, node: NodeId, pulses: &Pulses) -> NodeId {
+    async fn probe(&self, node: NodeId, probes: &PeerProbes) -> NodeId {
         let at = self.clock.monotonic();
-        if let Ok(Ok(wall_ms)) = tokio::time::timeout(ANSWER, self.peers.clock_of(node, ANSWER)).await {
+        if let Ok(Ok(wall_ms)) = tokio::time::timeout(PROBE_TIMEOUT, self.peers.clock_of(node, PROBE_TIMEOUT)).await {
             // Assume that the remote clock was read halfway through the round trip.
             let read = (at + self.clock.monotonic()) / 2;
             let ahead_ms = (wall_ms != 0).then(|| wall_ms - read.as_millis() as i64);
-            pulses.note(node, Pulse { at, ahead_ms });
+            probes.record(node, PeerProbe { at, ahead_ms });
         }
         node
     }

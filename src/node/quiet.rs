@@ -16,19 +16,19 @@ use std::time::Duration;
 use crate::env::Clock;
 use crate::meta::META;
 use crate::model::NodeId;
-use crate::peers::Pulses;
+use crate::peers::PeerProbes;
 use crate::raft::{Activity, Group, GroupId, Host, Metrics};
 
-const CHECK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
-pub const LEAST: Duration = Duration::from_secs(3);
+pub const MIN_IDLE_TIME: Duration = Duration::from_secs(3);
 /// A node that has not responded for this long is considered dead.
-const DEAD: Duration = Duration::from_secs(1);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Quiesces and wakes the groups of this node.
-pub struct Quiet {
+pub struct Quiescer {
     pub host: Host,
-    pub pulses: Pulses,
+    pub probes: PeerProbes,
     pub clock: Arc<dyn Clock>,
     /// Idle time after which a follower quiesces.
     pub after: Duration,
@@ -36,83 +36,93 @@ pub struct Quiet {
 }
 
 /// The last observed activity of a group.
-struct Seen {
+struct ObservedActivity {
     activity: Activity,
     since: Duration,
-    quiet: bool,
+    is_quiesced: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
+enum QuiesceAction {
     Stay,
-    FallSilent,
+    Quiesce,
     Wake,
 }
 
 /// The inputs for deciding whether a replica quiesces or wakes.
 #[derive(Debug, Clone, Copy)]
-struct Situation {
-    quiet: bool,
+struct QuiesceInputs {
+    is_quiesced: bool,
     idle: Duration,
-    leads: bool,
+    is_leader: bool,
     /// Whether every member has all entries. Only known on the leader.
-    even: bool,
+    all_caught_up: bool,
     /// Whether the group has a leader on a reachable node.
-    led: bool,
+    has_live_leader: bool,
 }
 
-fn decide(now: Situation, after: Duration) -> Turn {
-    let Situation { quiet, idle, leads, even, led } = now;
-    match (quiet, leads) {
-        (true, false) if !led => Turn::Wake,
-        (true, true) if !even => Turn::Wake,
-        (false, false) if led && idle >= after => Turn::FallSilent,
-        (false, true) if even && idle >= after * 2 => Turn::FallSilent,
-        _ => Turn::Stay,
+fn decide(now: QuiesceInputs, after: Duration) -> QuiesceAction {
+    let QuiesceInputs { is_quiesced, idle, is_leader, all_caught_up, has_live_leader } = now;
+    match (is_quiesced, is_leader) {
+        (true, false) if !has_live_leader => QuiesceAction::Wake,
+        (true, true) if !all_caught_up => QuiesceAction::Wake,
+        (false, false) if has_live_leader && idle >= after => QuiesceAction::Quiesce,
+        (false, true) if all_caught_up && idle >= after * 2 => QuiesceAction::Quiesce,
+        _ => QuiesceAction::Stay,
     }
 }
 
-impl Quiet {
+impl Quiescer {
     /// Runs until dropped. Groups that are quiesced at that point stay so until their next activity.
     pub async fn run(self) {
-        let mut seen: HashMap<GroupId, Seen> = HashMap::new();
+        let mut seen: HashMap<GroupId, ObservedActivity> = HashMap::new();
         loop {
-            tokio::time::sleep(CHECK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let groups: Vec<Group> = self.host.groups().into_iter().filter(|group| group.id() != META).collect();
             // A single-replica group does not tick anyway.
-            let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_alone()).collect();
+            let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_sole_replica()).collect();
             let now = self.clock.monotonic();
-            let alive = |node: NodeId| self.pulses.is_alive(node, now, DEAD);
+            let alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
             seen.retain(|id, _| self.host.group(*id).is_some());
-            groups.iter().for_each(|group| self.look(group, now, &alive, &mut seen));
-            self.metrics.quiet_groups.set(seen.values().filter(|seen| seen.quiet).count() as i64);
+            groups.iter().for_each(|group| self.check_group(group, now, &alive, &mut seen));
+            self.metrics.quiet_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
         }
     }
 
-    fn look(&self, group: &Group, now: Duration, alive: &dyn Fn(NodeId) -> bool, seen: &mut HashMap<GroupId, Seen>) {
+    fn check_group(
+        &self,
+        group: &Group,
+        now: Duration,
+        alive: &dyn Fn(NodeId) -> bool,
+        seen: &mut HashMap<GroupId, ObservedActivity>,
+    ) {
         let activity = group.activity();
-        let known =
-            seen.entry(group.id()).or_insert_with(|| Seen { activity: activity.clone(), since: now, quiet: false });
-        if known.activity != activity {
-            let woken = std::mem::replace(known, Seen { activity, since: now, quiet: false }).quiet;
+        let observed = seen.entry(group.id()).or_insert_with(|| ObservedActivity {
+            activity: activity.clone(),
+            since: now,
+            is_quiesced: false,
+        });
+        if observed.activity != activity {
+            let woken =
+                std::mem::replace(observed, ObservedActivity { activity, since: now, is_quiesced: false }).is_quiesced;
             if woken {
-                group.keep_clock(true);
+                group.set_timers_enabled(true);
             }
             return;
         }
-        let leads = group.is_leader();
-        let situation = Situation {
-            quiet: known.quiet,
-            idle: now.saturating_sub(known.since),
-            leads,
-            even: leads && group.is_even(),
-            led: group.leader().is_some_and(|(_, node)| alive(node)),
+        let is_leader = group.is_leader();
+        let inputs = QuiesceInputs {
+            is_quiesced: observed.is_quiesced,
+            idle: now.saturating_sub(observed.since),
+            is_leader,
+            all_caught_up: is_leader && group.is_fully_replicated(),
+            has_live_leader: group.leader().is_some_and(|(_, node)| alive(node)),
         };
-        let turn = decide(situation, self.after);
-        if turn != Turn::Stay {
-            known.quiet = turn == Turn::FallSilent;
-            known.since = now;
-            group.keep_clock(!known.quiet);
+        let action = decide(inputs, self.after);
+        if action != QuiesceAction::Stay {
+            observed.is_quiesced = action == QuiesceAction::Quiesce;
+            observed.since = now;
+            group.set_timers_enabled(!observed.is_quiesced);
         }
     }
 }
@@ -123,30 +133,48 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(10);
 
-    fn follower(quiet: bool, idle: u64, led: bool) -> Turn {
-        decide(Situation { quiet, idle: Duration::from_secs(idle), leads: false, even: false, led }, AFTER)
+    fn follower(is_quiesced: bool, idle: u64, has_live_leader: bool) -> QuiesceAction {
+        decide(
+            QuiesceInputs {
+                is_quiesced,
+                idle: Duration::from_secs(idle),
+                is_leader: false,
+                all_caught_up: false,
+                has_live_leader,
+            },
+            AFTER,
+        )
     }
 
-    fn leader(quiet: bool, idle: u64, even: bool) -> Turn {
-        decide(Situation { quiet, idle: Duration::from_secs(idle), leads: true, even, led: false }, AFTER)
+    fn leader(is_quiesced: bool, idle: u64, all_caught_up: bool) -> QuiesceAction {
+        decide(
+            QuiesceInputs {
+                is_quiesced,
+                idle: Duration::from_secs(idle),
+                is_leader: true,
+                all_caught_up,
+                has_live_leader: false,
+            },
+            AFTER,
+        )
     }
 
     #[test]
-    fn a_follower_falls_silent_before_its_leader() {
-        assert_eq!((follower(false, 9, true), leader(false, 9, true)), (Turn::Stay, Turn::Stay));
-        assert_eq!((follower(false, 10, true), leader(false, 10, true)), (Turn::FallSilent, Turn::Stay));
-        assert_eq!((follower(true, 20, true), leader(false, 20, true)), (Turn::Stay, Turn::FallSilent));
+    fn a_follower_quiesces_before_its_leader() {
+        assert_eq!((follower(false, 9, true), leader(false, 9, true)), (QuiesceAction::Stay, QuiesceAction::Stay));
+        assert_eq!((follower(false, 10, true), leader(false, 10, true)), (QuiesceAction::Quiesce, QuiesceAction::Stay));
+        assert_eq!((follower(true, 20, true), leader(false, 20, true)), (QuiesceAction::Stay, QuiesceAction::Quiesce));
     }
 
     #[test]
-    fn nobody_falls_silent_who_is_not_led_or_has_somebody_behind() {
-        assert_eq!(follower(false, 99, false), Turn::Stay);
-        assert_eq!(leader(false, 99, false), Turn::Stay);
+    fn a_missing_leader_or_lagging_member_prevents_quiescing() {
+        assert_eq!(follower(false, 99, false), QuiesceAction::Stay);
+        assert_eq!(leader(false, 99, false), QuiesceAction::Stay);
     }
 
     #[test]
-    fn a_silent_follower_wakes_when_its_leader_is_gone_and_a_leader_when_somebody_is_behind() {
-        assert_eq!(follower(true, 99, false), Turn::Wake);
-        assert_eq!(leader(true, 99, false), Turn::Wake);
+    fn a_missing_leader_or_lagging_member_wakes_a_replica() {
+        assert_eq!(follower(true, 99, false), QuiesceAction::Wake);
+        assert_eq!(leader(true, 99, false), QuiesceAction::Wake);
     }
 }

@@ -14,25 +14,26 @@ use anyhow::{Context, bail};
 use prometheus_client::registry::Registry;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::Refused;
-use super::data_dir::Lock;
-use super::identity::Identity;
-use super::membership::LOG;
+use super::PermanentFailure;
+use super::data_dir::DataDirLock;
+use super::identity::NodeIdentity;
+use super::membership::RAFT_DIR;
 use crate::alerting;
 use crate::env::{Clock, Disk, Rng, SystemClock, SystemDisk, SystemRng};
-use crate::ingest::shard::Remains;
+use crate::ingest::shard::SalvagedShard;
 use crate::meta::{self, META, State};
 use crate::raft::{
-    Damage, GroupId, GroupKind, Metrics, NewLog, RaftError, Replayed, Salvage, SnapshotWriter, StateMachine, Step,
+    Damage, GroupId, GroupKind, Metrics, NewLog, RaftError, ReplayStep, ReplaySummary, Salvage, SnapshotWriter,
+    StateMachine,
 };
 use crate::store::catalog::tables::newest_version;
-use crate::store::layout::{self, app_of};
+use crate::store::layout::{self, flush_app_id};
 use crate::store::{self, Bucket, Tables};
 
 /// Directory in which the new log is written.
-const NEW: &str = "raft.new";
+const NEW_LOG_DIR: &str = "raft.new";
 /// Directory of the damaged log after a repair.
-const DAMAGED: &str = "raft.damaged";
+const DAMAGED_LOG_DIR: &str = "raft.damaged";
 
 /// The log of a stopped node.
 pub struct StoppedLog {
@@ -40,13 +41,13 @@ pub struct StoppedLog {
     data_dir: PathBuf,
     /// Meta's state, as far as it can be recovered from the log.
     state: Arc<State>,
-    meta: (meta::Machine, Replayed),
-    _lock: Lock,
+    meta: (meta::MetaMachine, ReplaySummary),
+    _lock: DataDirLock,
 }
 
 /// The recovered and lost data of one group.
 #[derive(Debug, Clone, Default)]
-pub struct Outcome {
+pub struct GroupRecovery {
     pub group: String,
     /// Intact entries since the last snapshot.
     pub entries: u64,
@@ -71,13 +72,13 @@ fn metrics() -> Metrics {
 impl StoppedLog {
     /// Locks a data directory and reads its log.
     pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
-        let dir = data_dir.join(LOG);
+        let dir = data_dir.join(RAFT_DIR);
         if !dir.join("log").is_dir() {
             bail!("{} is not a data directory: it has no log", data_dir.display());
         }
-        let lock = Lock::take(data_dir)?;
+        let lock = DataDirLock::acquire(data_dir)?;
         let mut salvage = Salvage::read(disk(), dir, clock(), metrics())?;
-        let (mut machine, views) = meta::Machine::new();
+        let (mut machine, views) = meta::MetaMachine::new();
         let replayed = replay(&mut salvage, META, &mut machine)?;
         let data_dir = data_dir.to_owned();
         Ok(Self { salvage, data_dir, state: views.current(), meta: (machine, replayed), _lock: lock })
@@ -103,39 +104,39 @@ impl StoppedLog {
     }
 
     /// Reports the losses of each group.
-    pub fn check(&mut self) -> anyhow::Result<Vec<Outcome>> {
+    pub fn check(&mut self) -> anyhow::Result<Vec<GroupRecovery>> {
         let all = self.salvage.groups();
         let outcome = |id| {
             let replayed = self.salvage.replay(id, &mut |_| Ok(()))?;
             match id.kind() {
                 GroupKind::Shard(..) if replayed.lost > 0 => Ok(self.replay_shard(id)?.0),
-                _ => Ok(Outcome::of(id, &replayed)),
+                _ => Ok(GroupRecovery::of(id, &replayed)),
             }
         };
         all.into_iter().map(outcome).collect()
     }
 
     /// If the log cannot be repaired, returns the reason and the alternative.
-    pub fn hindrance(&self) -> Option<String> {
+    pub fn repair_blocker(&self) -> Option<String> {
         match self.nodes() {
             1 => None,
-            0 => Some(format!("the cluster's metadata in the log is lost. {}", self.from_bucket())),
-            nodes => Some(format!("the node is one of {nodes}, and the others have copies: {FROM_OTHERS}")),
+            0 => Some(format!("the cluster's metadata in the log is lost. {}", self.bucket_recovery_hint())),
+            nodes => Some(format!("the node is one of {nodes}, and the others have copies: {PEER_RECOVERY_HINT}")),
         }
     }
 
     /// Replaces the damaged log. Returns a report per group and the new path of the damaged log.
-    pub async fn repair(mut self) -> anyhow::Result<(Vec<Outcome>, PathBuf)> {
-        if let Some(hindrance) = self.hindrance() {
-            bail!("{hindrance}");
+    pub async fn repair(mut self) -> anyhow::Result<(Vec<GroupRecovery>, PathBuf)> {
+        if let Some(repair_blocker) = self.repair_blocker() {
+            bail!("{repair_blocker}");
         }
-        let new = self.data_dir.join(NEW);
+        let new = self.data_dir.join(NEW_LOG_DIR);
         if new.exists() {
             fs::remove_dir_all(&new).with_context(|| format!("remove {}, left by an earlier repair", new.display()))?;
         }
         let node = self.state.nodes.keys().next().copied().unwrap_or_default();
         let log = NewLog::create(disk(), (new.clone(), node), clock(), metrics())?;
-        let mut outcomes = vec![Outcome::of(META, &self.meta.1)];
+        let mut outcomes = vec![GroupRecovery::of(META, &self.meta.1)];
         log.add(&self.salvage, META, &self.meta.1, self.meta.0.snapshot()?).await?;
         if self.meta.1.lost > 0 {
             self.compare_with_bucket().await?;
@@ -149,24 +150,28 @@ impl StoppedLog {
         Ok((outcomes, self.exchange(&new)?))
     }
 
-    fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(Outcome, Replayed, Remains)> {
-        let mut remains = Remains::new(SystemRng.next_u64());
+    fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SalvagedShard)> {
+        let mut remains = SalvagedShard::new(SystemRng.next_u64());
         let replayed = self.salvage.replay(id, &mut |step| {
             match step {
-                Step::Restore(from) => remains.restore(from)?,
-                Step::Entry(index, entry) => remains.apply(index, entry),
-                Step::Lost(_) => remains.lose(),
+                ReplayStep::Restore(from) => remains.restore(from)?,
+                ReplayStep::Entry(index, entry) => remains.apply(index, entry),
+                ReplayStep::Lost(_) => remains.mark_gap(),
             }
             Ok(())
         })?;
-        Ok((Outcome { lost_samples: remains.lost_samples, ..Outcome::of(id, &replayed) }, replayed, remains))
+        Ok((
+            GroupRecovery { lost_samples: remains.lost_samples, ..GroupRecovery::of(id, &replayed) },
+            replayed,
+            remains,
+        ))
     }
 
-    fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(Outcome, Replayed, SnapshotWriter)> {
+    fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SnapshotWriter)> {
         let GroupKind::Shard(epoch, shard) = id.kind() else {
-            let mut machine = alerting::Machine::new(alerting::Shared::default());
+            let mut machine = alerting::Machine::new(alerting::AlertingStateHandle::default());
             let replayed = replay(&mut self.salvage, id, &mut machine)?;
-            return Ok((Outcome::of(id, &replayed), replayed, machine.snapshot()?));
+            return Ok((GroupRecovery::of(id, &replayed), replayed, machine.snapshot()?));
         };
         let (outcome, replayed, remains) = self.replay_shard(id)?;
         let version = |tenant: &str| {
@@ -174,28 +179,32 @@ impl StoppedLog {
             table.and_then(|(_, table)| table.version)
         };
         if let Some((tenant, _)) = remains.tables().iter().find(|(tenant, flushed)| version(tenant) < Some(*flushed)) {
-            bail!("the log has lost a version of the table of tenant {tenant}. {}", self.from_bucket());
+            bail!("the log has lost a version of the table of tenant {tenant}. {}", self.bucket_recovery_hint());
         }
-        let flushed = self.state.applications.get(&app_of(epoch, shard)).copied().unwrap_or(0);
+        let flushed = self.state.applications.get(&flush_app_id(epoch, shard)).copied().unwrap_or(0);
         Ok((outcome, replayed, remains.finish(flushed)?))
     }
 
     /// Fails if the bucket has catalog versions that meta has lost, because new commits would reuse their numbers.
     async fn compare_with_bucket(&self) -> anyhow::Result<()> {
-        let identity = Identity::read(&self.data_dir)?.context("cannot find the bucket: node.json is missing")?;
+        let identity = NodeIdentity::read(&self.data_dir)?.context("cannot find the bucket: node.json is missing")?;
         let bucket = Bucket::open(&identity.bucket)?;
         let tables = Tables::new(bucket.clone(), store::Metrics::default());
         for dir in tables.all().await? {
             let known = self.state.tables.get(dir.tenant()).and_then(|table| table.version);
             if newest_version(&bucket, &dir).await? > known {
-                bail!("the log has lost a version of the table of tenant {}. {}", dir.tenant(), self.from_bucket());
+                bail!(
+                    "the log has lost a version of the table of tenant {}. {}",
+                    dir.tenant(),
+                    self.bucket_recovery_hint()
+                );
             }
         }
         Ok(())
     }
 
     /// Recovery instructions for a log that has lost too much.
-    fn from_bucket(&self) -> String {
+    fn bucket_recovery_hint(&self) -> String {
         format!(
             "Start again from the data flushed to the bucket: move raft/ and node.json out of {}, remove the object \
              {} from the bucket, and start the node",
@@ -206,22 +215,23 @@ impl StoppedLog {
 
     /// Swaps the new log into place, and returns the new path of the damaged log.
     fn exchange(&self, new: &Path) -> anyhow::Result<PathBuf> {
-        let old = self.data_dir.join(LOG);
-        let names = std::iter::once(DAMAGED.to_owned()).chain((2..).map(|n| format!("{DAMAGED}-{n}")));
-        let kept = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
-        let kept = kept.context("BUG: no unused name for the damaged log")?;
-        give_to_owner(&self.data_dir, new, &old)?;
+        let old = self.data_dir.join(RAFT_DIR);
+        let names = std::iter::once(DAMAGED_LOG_DIR.to_owned()).chain((2..).map(|n| format!("{DAMAGED_LOG_DIR}-{n}")));
+        let damaged_path = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
+        let damaged_path = damaged_path.context("BUG: no unused name for the damaged log")?;
+        copy_ownership(&self.data_dir, new, &old)?;
         // The swap must be atomic: a node that finds no log starts as a new node.
         let exchanged = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
         exchanged.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
-        fs::rename(new, &kept).with_context(|| format!("rename {} to {}", new.display(), kept.display()))?;
+        fs::rename(new, &damaged_path)
+            .with_context(|| format!("rename {} to {}", new.display(), damaged_path.display()))?;
         SystemDisk.sync_dir(&self.data_dir).with_context(|| format!("sync {}", self.data_dir.display()))?;
-        Ok(kept)
+        Ok(damaged_path)
     }
 }
 
 /// Gives the new files the same owner as the old log, because repairs are often run as root.
-fn give_to_owner(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
+fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> {
     let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
     let mut paths = vec![data_dir.join("lock"), new.to_owned()];
     while let Some(path) = paths.pop() {
@@ -237,7 +247,7 @@ fn give_to_owner(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()> 
 }
 
 /// Turns a start-up error caused by log corruption into a permanent failure with advice. A restart would not help.
-pub fn explain(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
+pub fn explain_corruption(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
     let is_damage = |cause: &(dyn std::error::Error + 'static)| {
         matches!(cause.downcast_ref::<RaftError>(), Some(RaftError::Corrupt { .. }))
     };
@@ -245,26 +255,26 @@ pub fn explain(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
         return e;
     }
     let dir = data_dir.display();
-    Refused(format!("{e:#}. `metrolith log check --data-dir {dir}` shows what is lost and what to do")).into()
+    PermanentFailure(format!("{e:#}. `metrolith log check --data-dir {dir}` shows what is lost and what to do")).into()
 }
 
 /// Recovery instructions for a damaged node in a multi-node cluster.
-const FROM_OTHERS: &str = "move its data directory away and start it to restore the data from them \
+const PEER_RECOVERY_HINT: &str = "move its data directory away and start it to restore the data from them \
                                (see \"Clusters\" in docs/operations.md)";
 
-impl Outcome {
-    fn of(id: GroupId, replayed: &Replayed) -> Self {
+impl GroupRecovery {
+    fn of(id: GroupId, replayed: &ReplaySummary) -> Self {
         Self { group: id.name(), entries: replayed.entries, lost: replayed.lost, lost_samples: 0 }
     }
 }
 
 /// Replays a group, skipping lost entries. This works where each command names the state that it changes.
-fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<Replayed> {
+fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<ReplaySummary> {
     let replayed = salvage.replay(id, &mut |step| {
         match step {
-            Step::Restore(from) => machine.restore(from)?,
-            Step::Entry(index, entry) => drop(machine.apply(index, entry)),
-            Step::Lost(_) => {}
+            ReplayStep::Restore(from) => machine.restore(from)?,
+            ReplayStep::Entry(index, entry) => drop(machine.apply(index, entry)),
+            ReplayStep::Lost(_) => {}
         }
         Ok(())
     });

@@ -26,37 +26,37 @@ use crate::model::NodeId;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};
 
 /// Reconciliation interval while meta does not change.
-const CHECK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a retired group is kept for queries that still refer to it.
-const LINGER: Duration = Duration::from_secs(60);
+const RETIRED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Reconciles this node's replicas with the placements.
-pub struct Replicas {
+pub struct ReplicaManager {
     pub me: NodeId,
     pub host: Host,
     pub shards: Shards,
     pub meta: meta::Client,
     /// Counts the series in this node's heads.
     pub budgets: SeriesBudgets,
-    pub alerting: alerting::Shared,
+    pub alerting: alerting::AlertingStateHandle,
     pub clock: Arc<dyn Clock>,
     /// When each retired group was first seen to be retired.
-    pub over: Mutex<HashMap<GroupId, Duration>>,
+    pub retired: Mutex<HashMap<GroupId, Duration>>,
 }
 
-impl Replicas {
+impl ReplicaManager {
     /// Runs until dropped, which is safe at any point.
     pub async fn run(self) {
         let mut views = self.meta.views.clone();
         loop {
             let state = views.current();
-            if let Err(e) = self.settle(&state).await {
+            if let Err(e) = self.reconcile(&state).await {
                 tracing::warn!(error = %e, "replicas could not be started or stopped, trying again");
             }
             tokio::select! {
                 changed = views.changed() => if changed.is_none() { return },
-                () = tokio::time::sleep(CHECK) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
@@ -70,16 +70,17 @@ impl Replicas {
     }
 
     /// Starts and removes replicas to match `state`.
-    pub async fn settle(&self, state: &State) -> Result<(), RaftError> {
-        let wanted = self.wanted(state);
+    pub async fn reconcile(&self, state: &State) -> Result<(), RaftError> {
+        let desired = self.desired(state);
         self.resume().await?;
         let mut confirmed = false;
-        for (group, replica) in &wanted {
-            let founders = state.founders.get(group).filter(|founders| founders.contains_key(replica));
+        for (group, replica) in &desired {
+            let initial_members =
+                state.initial_members.get(group).filter(|initial_members| initial_members.contains_key(replica));
             // An initial member that lost power before storing its membership must bootstrap again. Otherwise it would
             // wait for a leader, for ever if all members did the same.
             let here = self.host.group(*group).filter(|here| here.replica() == *replica && here.is_blank());
-            if self.host.stored_replica(*group).is_some() && (founders.is_none() || here.is_none()) {
+            if self.host.stored_replica(*group).is_some() && (initial_members.is_none() || here.is_none()) {
                 continue;
             }
             if !std::mem::replace(&mut confirmed, true) {
@@ -89,12 +90,12 @@ impl Replicas {
                     return Ok(());
                 }
             }
-            let founds = founders.is_some();
-            let members = |founders: &BTreeMap<ReplicaId, NodeId>| {
-                founders.iter().map(|(id, node)| (*id, Peer { node: *node })).collect()
+            let founds = initial_members.is_some();
+            let members = |initial_members: &BTreeMap<ReplicaId, NodeId>| {
+                initial_members.iter().map(|(id, node)| (*id, Peer { node: *node })).collect()
             };
-            match (here, founders.map(members)) {
-                (Some(here), Some(members)) => here.found(&members).await?,
+            match (here, initial_members.map(members)) {
+                (Some(here), Some(members)) => here.bootstrap(&members).await?,
                 (_, Some(members)) => self.start(*group, Bootstrap::Members { replica: *replica, members }).await?,
                 (_, None) => self.start(*group, Bootstrap::Joining { replica: *replica }).await?,
             }
@@ -102,7 +103,7 @@ impl Replicas {
         }
         for group in self.host.stored_groups().into_iter().filter(|group| *group != META) {
             let Some(replica) = self.host.stored_replica(group) else { continue };
-            if wanted.get(&group) != Some(&replica) && self.is_out(state, group, replica).await {
+            if desired.get(&group) != Some(&replica) && self.is_removable(state, group, replica).await {
                 // Removal is permanent, so confirm that no placement has changed since the leader was queried.
                 self.meta.barrier().await?;
                 if self.meta.views.current().groups != state.groups {
@@ -114,7 +115,7 @@ impl Replicas {
                     GroupKind::Meta => {}
                 }
                 self.host.delete_group(group).await?;
-                self.over.lock().remove(&group);
+                self.retired.lock().remove(&group);
                 tracing::info!(group = group.0, %replica, "replica removed");
             }
         }
@@ -122,7 +123,7 @@ impl Replicas {
     }
 
     /// The replicas placed on this node.
-    fn wanted(&self, state: &State) -> BTreeMap<GroupId, ReplicaId> {
+    fn desired(&self, state: &State) -> BTreeMap<GroupId, ReplicaId> {
         let here = |(group, placement): (&GroupId, &meta::Placement)| Some((*group, placement.replica_on(self.me)?));
         state.groups.iter().filter(|(group, _)| **group != META).filter_map(here).collect()
     }
@@ -146,9 +147,9 @@ impl Replicas {
 
     /// Whether a replica that is no longer placed here can be deleted: its leader confirms that it has left, or the
     /// group has retired.
-    async fn is_out(&self, state: &State, group: GroupId, replica: ReplicaId) -> bool {
-        let is_new = |founders: &BTreeMap<ReplicaId, NodeId>| !founders.contains_key(&replica);
-        if group == GroupId::ALERTING && state.founders.get(&group).is_some_and(is_new) {
+    async fn is_removable(&self, state: &State, group: GroupId, replica: ReplicaId) -> bool {
+        let is_new = |initial_members: &BTreeMap<ReplicaId, NodeId>| !initial_members.contains_key(&replica);
+        if group == GroupId::ALERTING && state.initial_members.get(&group).is_some_and(is_new) {
             // The replica belongs to an earlier, abandoned alerting group.
             return true;
         }
@@ -158,12 +159,12 @@ impl Replicas {
             }
             // A query planned before the epoch retired may still read the group.
             let now = self.clock.monotonic();
-            let since = *self.over.lock().entry(group).or_insert(now);
-            return now.saturating_sub(since) >= LINGER;
+            let since = *self.retired.lock().entry(group).or_insert(now);
+            return now.saturating_sub(since) >= RETIRED_GRACE_PERIOD;
         };
-        let members = match self.meta.members_by(group, placement.voting_nodes()).await {
+        let members = match self.meta.fetch_members(group, placement.voting_nodes()).await {
             // A single-replica group may still be led from the node where it was placed before.
-            None => self.meta.members_by(group, state.nodes.keys().copied().collect()).await,
+            None => self.meta.fetch_members(group, state.nodes.keys().copied().collect()).await,
             members => members,
         };
         members.is_some_and(|m| !m.voters.contains_key(&replica) && !m.learners.contains_key(&replica))
@@ -183,9 +184,9 @@ mod tests {
     use crate::model::{Epoch, ShardId};
 
     #[test]
-    fn a_group_of_an_epoch_that_is_not_known_yet_is_not_over() {
+    fn a_group_of_a_future_epoch_is_not_retired() {
         let state = State { shard_map: ShardMap { epoch: Epoch(2), shards: 1 }, ..State::default() };
-        let over = |epoch| has_retired(&state, shard_group(Epoch(epoch), ShardId(0)));
-        assert_eq!([over(1), over(2), over(3)], [true, false, false]);
+        let retired = |epoch| has_retired(&state, shard_group(Epoch(epoch), ShardId(0)));
+        assert_eq!([retired(1), retired(2), retired(3)], [true, false, false]);
     }
 }

@@ -23,21 +23,22 @@ use crate::peers::Peers;
 use crate::raft::{Group, Host, ReplicaId};
 
 /// Connection timeout and, below, the delays before reconnecting: a dying process does not close all sockets at once.
-const CONNECT: Duration = Duration::from_millis(200);
-const AGAIN: [Duration; 3] = [Duration::from_millis(5), Duration::from_millis(20), Duration::from_millis(80)];
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+const RECONNECT_DELAYS: [Duration; 3] =
+    [Duration::from_millis(5), Duration::from_millis(20), Duration::from_millis(80)];
 
 /// A node counts as hung while the age of its last probe response is in this range. Beyond it, normal elections have
 /// already happened.
-const SILENT: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
-const LOOK: Duration = Duration::from_millis(50);
+const HANG_RANGE: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time between two failovers from the same hung node.
-const PAUSE: Duration = Duration::from_secs(15);
+const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
 
 /// Delay between the campaigns of successive replicas.
-const TURN: Duration = Duration::from_millis(150);
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 
 /// Detects failed nodes and takes over the leadership of their groups.
-pub struct Succession {
+pub struct Failover {
     pub me: NodeId,
     pub host: Host,
     pub views: Views,
@@ -45,48 +46,49 @@ pub struct Succession {
     pub clock: Arc<dyn Clock>,
 }
 
-impl Succession {
+impl Failover {
     /// Runs until dropped.
     pub async fn run(self) {
-        tokio::join!(self.watch_contacts(), self.watch_silence());
+        tokio::join!(self.watch_connections(), self.watch_hung_nodes());
     }
 
     /// Fails over from hung nodes, which accept connections but do not respond.
-    async fn watch_silence(&self) {
-        let (pulses, mut taken) = (self.peers.pulses(), BTreeMap::<NodeId, Duration>::new());
+    async fn watch_hung_nodes(&self) {
+        let (probes, mut failed_over) = (self.peers.probes(), BTreeMap::<NodeId, Duration>::new());
         let mut last = self.clock.monotonic();
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let now = self.clock.monotonic();
-            let was_away = now.saturating_sub(std::mem::replace(&mut last, now)) > LOOK * 4;
-            if was_away {
+            let was_paused = now.saturating_sub(std::mem::replace(&mut last, now)) > CHECK_INTERVAL * 4;
+            if was_paused {
                 // This node itself was paused, so wait for fresh probe results.
-                tokio::time::sleep(SILENT[0] * 2).await;
+                tokio::time::sleep(HANG_RANGE[0] * 2).await;
                 last = self.clock.monotonic();
                 continue;
             }
-            taken.retain(|_, at| now.saturating_sub(*at) < PAUSE);
+            failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
             let hangs = |node: &NodeId| {
-                let silent = pulses.of(*node).map(|pulse| now.saturating_sub(pulse.at));
-                silent.is_some_and(|silent| (SILENT[0]..SILENT[1]).contains(&silent)) && !taken.contains_key(node)
+                let unresponsive = probes.of(*node).map(|pulse| now.saturating_sub(pulse.at));
+                unresponsive.is_some_and(|unresponsive| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&unresponsive))
+                    && !failed_over.contains_key(node)
             };
             let hanging: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(hangs).collect();
-            taken.extend(hanging.iter().map(|node| (*node, now)));
+            failed_over.extend(hanging.iter().map(|node| (*node, now)));
             join_all(hanging.into_iter().map(|node| self.take_over(node))).await;
         }
     }
 
-    async fn watch_contacts(&self) {
+    async fn watch_connections(&self) {
         loop {
             self.peers.contact_lost().await;
             let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
-            let silent = nodes.into_iter().filter(|node| *node != self.me && !self.peers.has_contact(*node));
-            join_all(silent.map(|node| self.look_after(node))).await;
+            let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.has_contact(*node));
+            join_all(unresponsive.map(|node| self.take_over_if_dead(node))).await;
         }
     }
 
     /// Takes over the groups that a node led, if it is dead.
-    async fn look_after(&self, node: NodeId) {
+    async fn take_over_if_dead(&self, node: NodeId) {
         if self.is_dead(node).await {
             self.take_over(node).await;
         }
@@ -94,19 +96,19 @@ impl Succession {
 
     async fn take_over(&self, node: NodeId) {
         let led = |group: &Group| group.leader().filter(|(_, on)| *on == node).map(|(replica, _)| replica);
-        let left: Vec<(Group, ReplicaId)> =
+        let leaderless: Vec<(Group, ReplicaId)> =
             self.host.groups().into_iter().filter_map(|group| led(&group).map(|leader| (group, leader))).collect();
-        if left.is_empty() {
+        if leaderless.is_empty() {
             return;
         }
-        tracing::info!(%node, groups = left.len(), "node is unreachable, taking over leadership of its groups");
-        join_all(left.into_iter().map(|(group, leader)| succeed(group, leader))).await;
+        tracing::info!(%node, groups = leaderless.len(), "node is unreachable, taking over leadership of its groups");
+        join_all(leaderless.into_iter().map(|(group, leader)| campaign(group, leader))).await;
     }
 
     async fn is_dead(&self, node: NodeId) -> bool {
         let Some(address) = self.peers.address(node) else { return false };
-        for pause in AGAIN {
-            match tokio::time::timeout(CONNECT, TcpStream::connect(&address)).await {
+        for pause in RECONNECT_DELAYS {
+            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await {
                 Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => return true,
                 Ok(Ok(_)) => tokio::time::sleep(pause).await,
                 _ => return false,
@@ -117,12 +119,12 @@ impl Succession {
 }
 
 /// Stands for election in a group whose leader is dead, when it is this replica's turn.
-async fn succeed(group: Group, dead: ReplicaId) {
+async fn campaign(group: Group, dead: ReplicaId) {
     let voters = group.members().voters;
     let Some(turn) = voters.into_keys().filter(|id| *id != dead).position(|id| id == group.replica()) else { return };
-    tokio::time::sleep(TURN * turn as u32).await;
+    tokio::time::sleep(CAMPAIGN_STAGGER * turn as u32).await;
     if group.leader().is_some_and(|(leader, _)| leader == dead)
-        && let Err(e) = group.succeed().await
+        && let Err(e) = group.force_election().await
     {
         tracing::debug!(group = group.id().0, error = %e, "cannot start an election");
     }

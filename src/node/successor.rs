@@ -17,23 +17,23 @@ use crate::model::NodeId;
 use crate::raft::{GroupId, Host};
 
 /// The check interval and, below, the number of checks between progress messages.
-const LOOK: Duration = Duration::from_millis(500);
-const LOOKS_PER_WORD: u32 = 60;
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECKS_PER_LOG_LINE: u32 = 60;
 
 /// Consecutive checks to wait for an unresponsive group that has no placement on a lost disk. Its nodes may be down for
 /// a long time.
-const PATIENCE: u32 = 2 * LOOKS_PER_WORD;
+const MAX_MISSED_CHECKS: u32 = 2 * CHECKS_PER_LOG_LINE;
 
 /// Determines when a replacement node is ready.
-pub struct Successor {
+pub struct ReplacementNode {
     pub me: NodeId,
     pub host: Host,
     pub meta: meta::Client,
 }
 
-impl Successor {
+impl ReplacementNode {
     /// Whether this node replaces one that lost its disk.
-    pub fn is_one(&self) -> bool {
+    pub fn is_replacement(&self) -> bool {
         let state = self.meta.views.current();
         let Some(me) = state.nodes.get(&self.me) else { return false };
         state.nodes.values().any(|node| node.is_lost() && node.name == Node::lost_name(&me.name, node.id))
@@ -41,29 +41,33 @@ impl Successor {
 
     /// Reports the node as ready once no group relies on a lost disk, then idles until dropped.
     pub async fn run(self, ready: Arc<Readiness>) {
-        let mut waits: BTreeMap<GroupId, u32> =
+        let mut waiting_for: BTreeMap<GroupId, u32> =
             self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect();
-        let (mut looks, mut silent, mut gone) = (0, BTreeSet::new(), BTreeSet::new());
+        let (mut checks, mut unresponsive, mut unrecoverable) = (0, BTreeSet::new(), BTreeSet::new());
         loop {
-            waits = self.still(&waits).await;
-            waits.retain(|group, looks| *looks < PATIENCE || gone.contains(group));
-            if waits.keys().all(|group| gone.contains(group)) {
+            waiting_for = self.still_waiting(&waiting_for).await;
+            waiting_for.retain(|group, checks| *checks < MAX_MISSED_CHECKS || unrecoverable.contains(group));
+            if waiting_for.keys().all(|group| unrecoverable.contains(group)) {
                 break;
             }
-            if looks % LOOKS_PER_WORD == 0 {
-                let groups = waits.len();
+            if checks % CHECKS_PER_LOG_LINE == 0 {
+                let groups = waiting_for.len();
                 tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
-                let still = self.leaderless(waits.keys()).await;
-                gone = silent.intersection(&still).copied().collect();
-                silent = still;
+                let still_waiting = self.leaderless(waiting_for.keys()).await;
+                unrecoverable = unresponsive.intersection(&still_waiting).copied().collect();
+                unresponsive = still_waiting;
             }
-            looks += 1;
-            tokio::time::sleep(LOOK).await;
+            checks += 1;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         ready.set_ready();
         tracing::info!("ready");
         let state = self.meta.views.current();
-        let shards = state.groups.iter().filter(|(group, on)| is_gone(&state, on) || waits.contains_key(group)).count();
+        let shards = state
+            .groups
+            .iter()
+            .filter(|(group, on)| has_lost_majority(&state, on) || waiting_for.contains_key(group))
+            .count();
         if shards > 0 {
             tracing::error!(
                 shards,
@@ -75,26 +79,26 @@ impl Successor {
     }
 
     /// Returns the groups still to wait for, each with its number of consecutive checks without a response.
-    async fn still(&self, groups: &BTreeMap<GroupId, u32>) -> BTreeMap<GroupId, u32> {
+    async fn still_waiting(&self, groups: &BTreeMap<GroupId, u32>) -> BTreeMap<GroupId, u32> {
         let state = self.meta.views.current();
-        let asked = groups.iter().map(|(group, silent)| async {
-            match self.counts_on_lost(&state, *group).await {
+        let requests = groups.iter().map(|(group, unresponsive)| async {
+            match self.relies_on_lost_disk(&state, *group).await {
                 Some(false) => None,
                 Some(true) => Some((*group, 0)),
-                None => Some((*group, *silent + 1)),
+                None => Some((*group, *unresponsive + 1)),
             }
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Whether a group has a voter on a lost disk, or has yet to make this node a voter. `None` if it does not respond.
-    async fn counts_on_lost(&self, state: &State, group: GroupId) -> Option<bool> {
-        let Some(placement) = state.groups.get(&group).filter(|placement| !is_gone(state, placement)) else {
+    async fn relies_on_lost_disk(&self, state: &State, group: GroupId) -> Option<bool> {
+        let Some(placement) = state.groups.get(&group).filter(|placement| !has_lost_majority(state, placement)) else {
             return Some(false);
         };
         // This local check is cheap, and sufficient until most groups have moved.
         let is_missing = placement.voting_nodes().contains(&self.me) && !self.votes_in(group);
-        if is_missing || lost(state, placement) > 0 {
+        if is_missing || lost_replicas(state, placement) > 0 {
             return Some(true);
         }
         // A lost node may have been removed from the list by force.
@@ -110,21 +114,21 @@ impl Successor {
 
     /// Groups that have no leader although all nodes are up. They had more voters on lost disks than meta shows.
     async fn leaderless(&self, groups: impl Iterator<Item = &GroupId>) -> BTreeSet<GroupId> {
-        let there = self.meta.answering().await;
+        let reachable = self.meta.reachable_nodes().await;
         let state = self.meta.views.current();
-        if state.nodes.values().any(|node| !node.is_lost() && !there.contains(&node.id)) {
+        if state.nodes.values().any(|node| !node.is_lost() && !reachable.contains(&node.id)) {
             return BTreeSet::new();
         }
-        self.meta.leaderless(groups.map(|group| (*group, self.host.group(*group))).collect(), &there).await
+        self.meta.leaderless(groups.map(|group| (*group, self.host.group(*group))).collect(), &reachable).await
     }
 }
 
 /// How many of a group's replicas were on disks that are lost.
-fn lost(state: &State, placement: &Placement) -> usize {
+fn lost_replicas(state: &State, placement: &Placement) -> usize {
     placement.replicas.values().filter(|on| state.nodes.get(on).is_some_and(Node::is_lost)).count()
 }
 
 /// Whether a group has lost its majority for good.
-fn is_gone(state: &State, placement: &Placement) -> bool {
-    lost(state, placement) * 2 >= placement.replicas.len().max(1)
+fn has_lost_majority(state: &State, placement: &Placement) -> bool {
+    lost_replicas(state, placement) * 2 >= placement.replicas.len().max(1)
 }

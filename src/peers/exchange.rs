@@ -28,103 +28,103 @@ use super::{Client, long};
 use crate::proto::v1::{Answer, Question, answer, question};
 
 /// Capacity of the send queue; further callers wait.
-const QUEUED: usize = 1024;
+const MAX_QUEUED: usize = 1024;
 
 /// A successful response, or the reason for the failure.
-type Told = Result<Answer, Status>;
+type ExchangeResult = Result<Answer, Status>;
 
 /// A stream to one node.
 pub(super) struct Exchange {
-    questions: mpsc::Sender<Question>,
-    numbers: AtomicU64,
-    waiting: Arc<Waiting>,
+    requests: mpsc::Sender<Question>,
+    next_id: AtomicU64,
+    pending: Arc<PendingRequests>,
 }
 
 /// The stream of outgoing requests.
-pub(super) struct Questions(mpsc::Receiver<Question>);
+pub(super) struct RequestStream(mpsc::Receiver<Question>);
 
 /// Yields once to other runnable tasks before passing on a burst of items. Messages of many groups thus share one
 /// write, without a timer.
-pub struct Together<S: Stream> {
+pub struct CoalescingStream<S: Stream> {
     inner: S,
     /// The first item of a burst, held while yielding.
     first: Option<S::Item>,
-    flows: bool,
+    in_burst: bool,
 }
 
 /// The waiting callers by request id, or the status with which the stream ended.
-struct Waiting(Mutex<Result<HashMap<u64, oneshot::Sender<Told>>, Status>>);
+struct PendingRequests(Mutex<Result<HashMap<u64, oneshot::Sender<ExchangeResult>>, Status>>);
 
 /// Unregisters a request when its caller is cancelled.
-struct Asked<'a> {
-    waiting: &'a Waiting,
+struct PendingRequestGuard<'a> {
+    pending: &'a PendingRequests,
     number: u64,
 }
 
 impl Exchange {
     /// Starts an exchange. `open` turns the request stream into the response stream; requests can be queued meanwhile.
     /// `closed` is notified when the stream ends.
-    pub(super) fn begin<F, A>(open: impl FnOnce(Together<Questions>) -> F, over: Arc<Notify>) -> Arc<Self>
+    pub(super) fn begin<F, A>(open: impl FnOnce(CoalescingStream<RequestStream>) -> F, closed: Arc<Notify>) -> Arc<Self>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
         A: Stream<Item = Result<Answer, Status>> + Send + Unpin + 'static,
     {
-        let (questions, queued) = mpsc::channel(QUEUED);
-        let waiting = Arc::new(Waiting(Mutex::new(Ok(HashMap::new()))));
-        let (opened, listening) = (open(Together::new(Questions(queued))), Arc::clone(&waiting));
+        let (requests, queued) = mpsc::channel(MAX_QUEUED);
+        let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
+        let (opened, listening) = (open(CoalescingStream::new(RequestStream(queued))), Arc::clone(&pending));
         tokio::spawn(async move {
             let ended = match opened.await {
-                Ok(answers) => listening.listen(answers).await,
+                Ok(responses) => listening.listen(responses).await,
                 Err(status) => status,
             };
             listening.end(&ended);
-            over.notify_one();
+            closed.notify_one();
         });
-        Arc::new(Self { questions, numbers: AtomicU64::new(0), waiting })
+        Arc::new(Self { requests, next_id: AtomicU64::new(0), pending })
     }
 
     /// Whether the stream has ended.
-    pub(super) fn is_over(&self) -> bool {
-        self.waiting.0.lock().is_err()
+    pub(super) fn is_closed(&self) -> bool {
+        self.pending.0.lock().is_err()
     }
 
     /// Sends a request and awaits the response. `timeout` is only passed to the peer; the caller must enforce it.
-    pub(super) async fn ask(&self, what: question::What, patience: Duration) -> Told {
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
-        let (tell, told) = oneshot::channel();
-        match &mut *self.waiting.0.lock() {
-            Ok(waiting) => waiting.insert(number, tell),
+    pub(super) async fn call(&self, what: question::What, timeout: Duration) -> ExchangeResult {
+        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, response_result) = oneshot::channel();
+        match &mut *self.pending.0.lock() {
+            Ok(pending) => pending.insert(number, sender),
             Err(ended) => return Err(ended.clone()),
         };
-        let _asked = Asked { waiting: &self.waiting, number };
-        let (patience_ms, what) = (patience_ms(patience), long::pack(what));
+        let _guard = PendingRequestGuard { pending: &self.pending, number };
+        let (patience_ms, what) = (patience_ms(timeout), long::compress_request(what));
         // If the stream has ended, the receiver below reports the error.
-        let _ = self.questions.send(Question { number, patience_ms, what: Some(what) }).await;
-        told.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
+        let _ = self.requests.send(Question { number, patience_ms, what: Some(what) }).await;
+        response_result.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
     }
 }
 
 /// Sends a request on its own stream, so that a simulated network can drop requests individually.
-pub(super) async fn ask_alone(mut client: Client, what: question::What, patience: Duration) -> Told {
-    let question = Question { number: 0, patience_ms: patience_ms(patience), what: Some(what) };
-    let answers = client.exchange(futures::stream::iter([question])).await?.into_inner().next().await;
-    answers.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(told)
+pub(super) async fn call_on_new_stream(mut client: Client, what: question::What, timeout: Duration) -> ExchangeResult {
+    let question = Question { number: 0, patience_ms: patience_ms(timeout), what: Some(what) };
+    let responses = client.exchange(futures::stream::iter([question])).await?.into_inner().next().await;
+    responses.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(response_result)
 }
 
-fn patience_ms(patience: Duration) -> u32 {
-    u32::try_from(patience.as_millis()).unwrap_or(u32::MAX)
+fn patience_ms(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// Converts rejections and unknown response kinds into errors.
-fn told(answer: Answer) -> Told {
+fn response_result(answer: Answer) -> ExchangeResult {
     match answer.what {
-        Some(answer::What::Refusal(why)) => Err(Status::unavailable(why)),
+        Some(answer::What::Refusal(reason)) => Err(Status::unavailable(reason)),
         Some(_) => Ok(answer),
         None => Err(Status::unavailable("unknown response type: does the node run a later release?")),
     }
 }
 
-impl Stream for Questions {
+impl Stream for RequestStream {
     type Item = Question;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Question>> {
@@ -132,13 +132,13 @@ impl Stream for Questions {
     }
 }
 
-impl<S: Stream> Together<S> {
+impl<S: Stream> CoalescingStream<S> {
     pub fn new(inner: S) -> Self {
-        Self { inner, first: None, flows: false }
+        Self { inner, first: None, in_burst: false }
     }
 }
 
-impl<S: Stream<Item: Unpin> + Unpin> Stream for Together<S> {
+impl<S: Stream<Item: Unpin> + Unpin> Stream for CoalescingStream<S> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
@@ -146,9 +146,9 @@ impl<S: Stream<Item: Unpin> + Unpin> Stream for Together<S> {
             return Poll::Ready(Some(first));
         }
         let next = self.inner.poll_next_unpin(cx);
-        let flowed = std::mem::replace(&mut self.flows, next.is_ready());
+        let was_in_burst = std::mem::replace(&mut self.in_burst, next.is_ready());
         match next {
-            Poll::Ready(Some(first)) if !flowed => {
+            Poll::Ready(Some(first)) if !was_in_burst => {
                 self.first = Some(first);
                 // A task that wakes itself runs again after those that are ready.
                 cx.waker().wake_by_ref();
@@ -159,37 +159,37 @@ impl<S: Stream<Item: Unpin> + Unpin> Stream for Together<S> {
     }
 }
 
-impl Waiting {
+impl PendingRequests {
     /// Dispatches responses until the stream ends, and returns its final status.
-    async fn listen(&self, mut answers: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
-        while let Some(answer) = answers.next().await {
+    async fn listen(&self, mut responses: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
+        while let Some(answer) = responses.next().await {
             match answer {
-                Ok(answer) => self.tell(answer),
+                Ok(answer) => self.dispatch(answer),
                 Err(status) => return status,
             }
         }
         Status::unavailable("the node ended the stream")
     }
 
-    fn tell(&self, answer: Answer) {
-        let waits = self.0.lock().as_mut().ok().and_then(|waiting| waiting.remove(&answer.number));
-        let Some(waits) = waits else { return };
+    fn dispatch(&self, answer: Answer) {
+        let waiter = self.0.lock().as_mut().ok().and_then(|pending| pending.remove(&answer.number));
+        let Some(waiter) = waiter else { return };
         // The caller may have been cancelled.
-        let _ = waits.send(told(answer));
+        let _ = waiter.send(response_result(answer));
     }
 
     fn end(&self, ended: &Status) {
         let before = std::mem::replace(&mut *self.0.lock(), Err(ended.clone()));
-        for waits in before.into_iter().flatten().map(|(_, waits)| waits) {
-            let _ = waits.send(Err(ended.clone()));
+        for waiter in before.into_iter().flatten().map(|(_, waiter)| waiter) {
+            let _ = waiter.send(Err(ended.clone()));
         }
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
-        if let Ok(waiting) = &mut *self.waiting.0.lock() {
-            waiting.remove(&self.number);
+        if let Ok(pending) = &mut *self.pending.0.lock() {
+            pending.remove(&self.number);
         }
     }
 }
@@ -202,49 +202,49 @@ mod tests {
     use crate::proto::v1::{AppendReply, AppendRequest, RaftMessage};
     use crate::testkit::golden::golden;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    type Line = (Together<Questions>, mpsc::UnboundedSender<Result<Answer, Status>>);
+    type ServerEnd = (CoalescingStream<RequestStream>, mpsc::UnboundedSender<Result<Answer, Status>>);
 
     /// Creates an exchange and its server end.
-    async fn exchange() -> (Arc<Exchange>, Line) {
-        let (tell, told) = oneshot::channel();
-        let open = move |questions| async move {
-            let (answer, mut answers) = mpsc::unbounded_channel();
-            assert!(tell.send((questions, answer)).is_ok());
-            Ok(futures::stream::poll_fn(move |cx| answers.poll_recv(cx)))
+    async fn exchange() -> (Arc<Exchange>, ServerEnd) {
+        let (sender, response_result) = oneshot::channel();
+        let open = move |requests| async move {
+            let (answer, mut responses) = mpsc::unbounded_channel();
+            assert!(sender.send((requests, answer)).is_ok());
+            Ok(futures::stream::poll_fn(move |cx| responses.poll_recv(cx)))
         };
         let exchange = Exchange::begin(open, Arc::default());
-        (exchange, told.await.unwrap())
+        (exchange, response_result.await.unwrap())
     }
 
     fn message(group: u64) -> RaftMessage {
         RaftMessage { group, to: 9, body: vec![1, 2, 3].into(), ..RaftMessage::default() }
     }
 
-    fn ask(exchange: &Arc<Exchange>, group: u64) -> tokio::task::JoinHandle<Told> {
+    fn call(exchange: &Arc<Exchange>, group: u64) -> tokio::task::JoinHandle<ExchangeResult> {
         let exchange = Arc::clone(exchange);
-        tokio::spawn(async move { exchange.ask(question::What::Raft(message(group)), PATIENCE).await })
+        tokio::spawn(async move { exchange.call(question::What::Raft(message(group)), TIMEOUT).await })
     }
 
     #[tokio::test]
-    async fn every_answer_finds_who_asked_in_whatever_order_they_come() {
-        let (exchange, (mut questions, answers)) = exchange().await;
-        let asked: Vec<_> = (0..3).map(|group| ask(&exchange, group)).collect();
-        let mut heard = Vec::new();
+    async fn responses_reach_their_callers_in_any_order() {
+        let (exchange, (mut requests, responses)) = exchange().await;
+        let calls: Vec<_> = (0..3).map(|group| call(&exchange, group)).collect();
+        let mut received = Vec::new();
         for _ in 0..3 {
-            heard.push(questions.next().await.unwrap());
+            received.push(requests.next().await.unwrap());
         }
-        for Question { number, what, .. } in heard.into_iter().rev() {
+        for Question { number, what, .. } in received.into_iter().rev() {
             let Some(question::What::Raft(message)) = what else { panic!("{what:?}") };
             let what = match message.group {
                 1 => answer::What::Refusal("no".into()),
                 _ => answer::What::Raft(message),
             };
-            answers.send(Ok(Answer { number, what: Some(what), wall_ms: 0 })).unwrap();
+            responses.send(Ok(Answer { number, what: Some(what), wall_ms: 0 })).unwrap();
         }
-        for (group, told) in asked.into_iter().enumerate() {
-            match told.await.unwrap() {
+        for (group, response_result) in calls.into_iter().enumerate() {
+            match response_result.await.unwrap() {
                 Ok(Answer { what: Some(answer::What::Raft(reply)), .. }) => assert_eq!(reply, message(group as u64)),
                 other => assert!(group == 1 && other.is_err(), "{group}: {other:?}"),
             }
@@ -252,37 +252,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_the_stream_breaks_everybody_is_told_and_nothing_more_is_asked() {
-        let (exchange, (mut questions, answers)) = exchange().await;
-        let asked = [ask(&exchange, 1), ask(&exchange, 2)];
-        questions.next().await.unwrap();
-        questions.next().await.unwrap();
-        assert!(!exchange.is_over());
-        answers.send(Err(Status::unavailable("cut"))).unwrap();
-        for told in asked {
-            assert_eq!(told.await.unwrap().unwrap_err().message(), "cut");
+    async fn broken_stream_fails_pending_and_later_requests() {
+        let (exchange, (mut requests, responses)) = exchange().await;
+        let calls = [call(&exchange, 1), call(&exchange, 2)];
+        requests.next().await.unwrap();
+        requests.next().await.unwrap();
+        assert!(!exchange.is_closed());
+        responses.send(Err(Status::unavailable("cut"))).unwrap();
+        for response_result in calls {
+            assert_eq!(response_result.await.unwrap().unwrap_err().message(), "cut");
         }
-        assert!(exchange.is_over());
-        assert!(ask(&exchange, 3).await.unwrap().is_err());
+        assert!(exchange.is_closed());
+        assert!(call(&exchange, 3).await.unwrap().is_err());
     }
 
     #[tokio::test]
-    async fn who_stops_waiting_is_forgotten() {
-        let (exchange, (mut questions, _answers)) = exchange().await;
-        let asked = ask(&exchange, 1);
-        questions.next().await.unwrap();
-        let waiting = || exchange.waiting.0.lock().as_ref().unwrap().len();
-        assert_eq!(waiting(), 1);
-        asked.abort();
-        assert!(asked.await.is_err());
-        assert_eq!(waiting(), 0);
+    async fn cancelled_request_is_unregistered() {
+        let (exchange, (mut requests, _answers)) = exchange().await;
+        let calls = call(&exchange, 1);
+        requests.next().await.unwrap();
+        let pending = || exchange.pending.0.lock().as_ref().unwrap().len();
+        assert_eq!(pending(), 1);
+        calls.abort();
+        assert!(calls.await.is_err());
+        assert_eq!(pending(), 0);
     }
 
     #[tokio::test]
-    async fn what_is_asked_in_one_turn_leaves_together() {
-        let (send, questions) = mpsc::channel(9);
+    async fn concurrent_requests_are_coalesced() {
+        let (send, requests) = mpsc::channel(9);
         let question = |number| Question { number, ..Question::default() };
-        let sent = tokio::spawn(Together::new(Questions(questions)).ready_chunks(9).into_future());
+        let sent = tokio::spawn(CoalescingStream::new(RequestStream(requests)).ready_chunks(9).into_future());
         tokio::task::yield_now().await;
         send.send(question(1)).await.unwrap();
         // Runs after the stream was woken.
@@ -292,18 +292,18 @@ mod tests {
     }
 
     #[test]
-    fn questions_and_answers_are_written_as_ever() {
+    fn wire_format_is_stable() {
         let append = AppendRequest { group: 7, shards: 12, section: vec![4, 5].into(), ..AppendRequest::default() };
         let stored = AppendReply { samples: 5, section_reply: vec![6].into(), ..AppendReply::default() };
-        let questions = [question::What::Raft(message(3)), question::What::Append(append)];
-        let answers =
+        let requests = [question::What::Raft(message(3)), question::What::Append(append)];
+        let responses =
             [answer::What::Raft(message(3)), answer::What::Append(stored), answer::What::Refusal("why".into())];
         let mut bytes = Vec::new();
-        for (number, what) in (1..).zip(questions) {
+        for (number, what) in (1..).zip(requests) {
             let question = Question { number, patience_ms: 250, what: Some(what) };
             question.encode_length_delimited(&mut bytes).unwrap();
         }
-        for (number, what) in (1..).zip(answers) {
+        for (number, what) in (1..).zip(responses) {
             Answer { number, what: Some(what), wall_ms: 0 }.encode_length_delimited(&mut bytes).unwrap();
         }
         golden("exchange_1.bin", &bytes);

@@ -11,12 +11,12 @@ use super::MESSAGE_BYTES;
 use crate::proto::v1::question::What;
 
 /// Payloads up to this size fit in one packet and are not compressed.
-const SHORT: usize = 1024;
+const COMPRESSION_THRESHOLD: usize = 1024;
 
 /// Compresses a request's payload if that saves more than an eighth.
-pub(super) fn pack(mut what: What) -> What {
-    if let Some((part, uncompressed)) = long_part(&mut what)
-        && part.len() > SHORT
+pub(super) fn compress_request(mut kind: What) -> What {
+    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
+        && part.len() > COMPRESSION_THRESHOLD
         // If compression fails, the payload is sent uncompressed.
         && let Ok(packed) = Encoder::new().compress_vec(part)
         && packed.len() < part.len() / 8 * 7
@@ -24,12 +24,12 @@ pub(super) fn pack(mut what: What) -> What {
         *uncompressed = part.len() as u64;
         *part = packed.into();
     }
-    what
+    kind
 }
 
 /// Decompresses a request's payload, if it is compressed.
-pub fn unpack(mut what: What) -> Result<What, String> {
-    if let Some((part, uncompressed)) = long_part(&mut what)
+pub fn decompress_request(mut kind: What) -> Result<What, String> {
+    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
         && *uncompressed > 0
     {
         let length = decompress_len(part).map_err(|e| e.to_string())?;
@@ -39,12 +39,12 @@ pub fn unpack(mut what: What) -> Result<What, String> {
         *part = Decoder::new().decompress_vec(part).map_err(|e| e.to_string())?.into();
         *uncompressed = 0;
     }
-    Ok(what)
+    Ok(kind)
 }
 
 /// Returns a request's compressible payload and the field for its uncompressed length.
-fn long_part(what: &mut What) -> Option<(&mut Bytes, &mut u64)> {
-    match what {
+fn compressible_payload(kind: &mut What) -> Option<(&mut Bytes, &mut u64)> {
+    match kind {
         What::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
         What::Append(request) if !request.section.is_empty() => {
             Some((&mut request.section, &mut request.uncompressed_bytes))
@@ -69,41 +69,41 @@ mod tests {
         (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
     }
 
-    fn part(what: &What) -> (Bytes, u64) {
-        let mut what = what.clone();
-        let (part, uncompressed) = long_part(&mut what).unwrap();
+    fn part(kind: &What) -> (Bytes, u64) {
+        let mut kind = kind.clone();
+        let (part, uncompressed) = compressible_payload(&mut kind).unwrap();
         (part.clone(), *uncompressed)
     }
 
     #[test]
-    fn long_questions_are_shorter_on_their_way_and_arrive_whole() {
+    fn large_requests_are_compressed_and_round_trip() {
         let append = AppendRequest { group: 7, shards: 12, section: values().into(), ..AppendRequest::default() };
-        for what in [raft(values()), What::Append(append)] {
-            let packed = pack(what.clone());
+        for kind in [raft(values()), What::Append(append)] {
+            let packed = compress_request(kind.clone());
             let (bytes, uncompressed) = part(&packed);
             assert!(bytes.len() * 3 < values().len(), "{}", bytes.len());
             assert_eq!(uncompressed, values().len() as u64);
-            assert_eq!(unpack(packed).unwrap(), what);
+            assert_eq!(decompress_request(packed).unwrap(), kind);
         }
     }
 
     #[test]
-    fn what_is_short_or_compressed_already_goes_as_it_is() {
+    fn small_or_incompressible_requests_are_unchanged() {
         let rows = AppendRequest { rows: values().into(), uncompressed_bytes: 5, ..AppendRequest::default() };
         let noise: Vec<u8> =
             (0..1000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
         let standings = What::Standings(StandingsRequest { groups: vec![1; 9000] });
-        for what in [raft(vec![0; SHORT]), raft(noise), What::Append(rows), standings] {
-            assert_eq!(pack(what.clone()), what);
-            assert_eq!(unpack(what.clone()).unwrap(), what);
+        for kind in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), What::Append(rows), standings] {
+            assert_eq!(compress_request(kind.clone()), kind);
+            assert_eq!(decompress_request(kind.clone()).unwrap(), kind);
         }
     }
 
     #[test]
-    fn wrong_lengths_are_refused_without_making_room() {
-        let What::Raft(good) = pack(raft(values())) else { unreachable!() };
+    fn wrong_lengths_are_rejected_before_allocating() {
+        let What::Raft(good) = compress_request(raft(values())) else { unreachable!() };
         let wrong = |body: Bytes, uncompressed_bytes| {
-            unpack(What::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
+            decompress_request(What::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
         };
         assert!(wrong(good.body.clone(), 7).unwrap_err().contains("should be 7"));
         assert!(wrong(good.body.slice(..99), good.uncompressed_bytes).is_err());

@@ -35,10 +35,10 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
+pub use self::exchange::CoalescingStream;
 use self::exchange::Exchange;
-pub use self::exchange::Together;
-pub use self::long::unpack;
-pub use self::pulses::{Pulse, Pulses};
+pub use self::long::decompress_request;
+pub use self::pulses::{PeerProbe, PeerProbes};
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
@@ -47,7 +47,7 @@ use crate::proto::v1::{
     RetentionReply, RetentionRequest, RoomReply, RoomRequest, StandingsRequest, TenantRate, answer, question,
 };
 use tls::Tls;
-pub use way::{Carry, Way};
+pub use way::{PeerChannel, SimulatedHandler};
 
 /// Metadata that names the cluster a request belongs to.
 pub const CLUSTER: &str = "metrolith-cluster";
@@ -67,7 +67,7 @@ const WINDOW_BYTES: u32 = 256 << 20;
 pub const MESSAGE_BYTES: usize = 80 << 20;
 
 /// A gRPC client for one node.
-pub type Client = PeerClient<InterceptedService<Way, Stamp>>;
+pub type Client = PeerClient<InterceptedService<PeerChannel, IdentityInterceptor>>;
 
 /// The failure of a request to another node.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -126,10 +126,10 @@ pub struct Identity {
 
 /// Addresses of and connections to the other nodes; clones share them.
 #[derive(Clone, Default)]
-pub struct Peers(Arc<RwLock<Known>>);
+pub struct Peers(Arc<RwLock<PeerRegistry>>);
 
 #[derive(Default)]
-struct Known {
+struct PeerRegistry {
     tls: Option<Tls>,
     me: Option<Identity>,
     addresses: HashMap<NodeId, String>,
@@ -137,28 +137,28 @@ struct Known {
     exchanges: HashMap<NodeId, Arc<Exchange>>,
     /// Notified when an exchange ends.
     lost: Arc<Notify>,
-    pulses: Pulses,
+    probes: PeerProbes,
     /// Replaces real connections in simulations.
-    simulated: Option<Carry>,
+    simulated: Option<SimulatedHandler>,
 }
 
 impl Peers {
     /// Nodes that are reached through a simulated network.
-    pub fn simulated(carry: Carry) -> Self {
-        Self(Arc::new(RwLock::new(Known { simulated: Some(carry), ..Known::default() })))
+    pub fn simulated(handler: SimulatedHandler) -> Self {
+        Self(Arc::new(RwLock::new(PeerRegistry { simulated: Some(handler), ..PeerRegistry::default() })))
     }
 
     /// Connects to other nodes over TLS, or in plain text if `tls` is `None`.
     pub fn over(tls: Option<Tls>) -> Self {
-        Self(Arc::new(RwLock::new(Known { tls, ..Known::default() })))
+        Self(Arc::new(RwLock::new(PeerRegistry { tls, ..PeerRegistry::default() })))
     }
 
     /// Sets the identity that all subsequent requests carry.
     pub fn identify(&self, me: Identity) {
-        let mut known = self.0.write();
-        known.clients.clear();
-        known.exchanges.clear();
-        known.me = Some(me);
+        let mut registry = self.0.write();
+        registry.clients.clear();
+        registry.exchanges.clear();
+        registry.me = Some(me);
     }
 
     /// This node's identity, once it is set.
@@ -168,15 +168,15 @@ impl Peers {
 
     /// Sets or removes a node's address. If the address changed, the next request reconnects.
     pub fn set_address(&self, node: NodeId, address: Option<String>) {
-        let mut known = self.0.write();
-        if known.addresses.get(&node) == address.as_ref() {
+        let mut registry = self.0.write();
+        if registry.addresses.get(&node) == address.as_ref() {
             return;
         }
-        known.clients.remove(&node);
-        known.exchanges.remove(&node);
+        registry.clients.remove(&node);
+        registry.exchanges.remove(&node);
         match address {
-            Some(address) => known.addresses.insert(node, address),
-            None => known.addresses.remove(&node),
+            Some(address) => registry.addresses.insert(node, address),
+            None => registry.addresses.remove(&node),
         };
     }
 
@@ -189,24 +189,24 @@ impl Peers {
         if let Some(client) = self.0.read().clients.get(&node) {
             return Ok(client.clone());
         }
-        let mut known = self.0.write();
-        let stamp = Stamp::of(known.me.as_ref(), Some(node));
-        let client = match &known.simulated {
-            Some(carry) => client_over(Way::Simulated(node, Arc::clone(carry)), stamp),
+        let mut registry = self.0.write();
+        let interceptor = IdentityInterceptor::of(registry.me.as_ref(), Some(node));
+        let client = match &registry.simulated {
+            Some(handler) => client_over(PeerChannel::Simulated(node, Arc::clone(handler)), interceptor),
             None => {
-                let address = known.addresses.get(&node).ok_or(PeerError::Unknown(node))?;
-                connect(address, stamp, known.tls.as_ref())?
+                let address = registry.addresses.get(&node).ok_or(PeerError::Unknown(node))?;
+                connect(address, interceptor, registry.tls.as_ref())?
             }
         };
-        known.clients.insert(node, client.clone());
+        registry.clients.insert(node, client.clone());
         Ok(client)
     }
 
     /// Sends a Raft message to a replica on `node`. The caller must enforce `timeout` by dropping the future.
-    pub async fn raft(&self, node: NodeId, message: RaftMessage, patience: Duration) -> Result<RaftMessage, PeerError> {
-        match self.ask(node, question::What::Raft(message), patience).await?.what {
+    pub async fn raft(&self, node: NodeId, message: RaftMessage, timeout: Duration) -> Result<RaftMessage, PeerError> {
+        match self.call(node, question::What::Raft(message), timeout).await?.what {
             Some(answer::What::Raft(reply)) => Ok(reply),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
@@ -215,27 +215,37 @@ impl Peers {
         &self,
         node: NodeId,
         request: AppendRequest,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<AppendReply, PeerError> {
-        match self.ask(node, question::What::Append(request), patience).await?.what {
+        match self.call(node, question::What::Append(request), timeout).await?.what {
             Some(answer::What::Append(reply)) => Ok(reply),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
     /// Fetches the encoded status of a node's replicas of `groups`.
-    pub async fn standings(&self, node: NodeId, groups: Vec<u64>, patience: Duration) -> Result<Bytes, PeerError> {
-        match self.ask(node, question::What::Standings(StandingsRequest { groups }), patience).await?.what {
-            Some(answer::What::Standings(said)) => Ok(said),
-            _ => Err(something_else(node)),
+    pub async fn replica_statuses(
+        &self,
+        node: NodeId,
+        groups: Vec<u64>,
+        timeout: Duration,
+    ) -> Result<Bytes, PeerError> {
+        match self.call(node, question::What::Standings(StandingsRequest { groups }), timeout).await?.what {
+            Some(answer::What::Standings(value)) => Ok(value),
+            _ => Err(unexpected_response(node)),
         }
     }
 
     /// Requests series quota from a node.
-    pub async fn room(&self, node: NodeId, request: RoomRequest, patience: Duration) -> Result<RoomReply, PeerError> {
-        match self.ask(node, question::What::Room(request), patience).await?.what {
+    pub async fn series_quota(
+        &self,
+        node: NodeId,
+        request: RoomRequest,
+        timeout: Duration,
+    ) -> Result<RoomReply, PeerError> {
+        match self.call(node, question::What::Room(request), timeout).await?.what {
             Some(answer::What::Room(reply)) => Ok(reply),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
@@ -244,53 +254,53 @@ impl Peers {
         &self,
         node: NodeId,
         tenant: &TenantId,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<i64>, PeerError> {
         let request = RetentionRequest { tenant: tenant.as_str().to_owned() };
-        match self.ask(node, question::What::Retention(request), patience).await?.what {
+        match self.call(node, question::What::Retention(request), timeout).await?.what {
             Some(answer::What::Retention(RetentionReply { ms })) => Ok(Some(ms).filter(|ms| *ms > 0)),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
     /// Fetches a node's ingestion rates of rate-limited tenants.
-    pub async fn rates_of(&self, node: NodeId, patience: Duration) -> Result<Vec<TenantRate>, PeerError> {
-        match self.ask(node, question::What::Rates(RatesRequest {}), patience).await?.what {
+    pub async fn rates_of(&self, node: NodeId, timeout: Duration) -> Result<Vec<TenantRate>, PeerError> {
+        match self.call(node, question::What::Rates(RatesRequest {}), timeout).await?.what {
             Some(answer::What::Rates(RatesReply { rates })) => Ok(rates),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
     /// Flushes the shards that `node` leads to the bucket, and returns their group ids.
-    pub async fn flush(&self, node: NodeId, patience: Duration) -> Result<Vec<u64>, PeerError> {
-        match self.ask(node, question::What::Flush(FlushRequest {}), patience).await?.what {
+    pub async fn flush(&self, node: NodeId, timeout: Duration) -> Result<Vec<u64>, PeerError> {
+        match self.call(node, question::What::Flush(FlushRequest {}), timeout).await?.what {
             Some(answer::What::Flush(FlushReply { groups })) => Ok(groups),
-            _ => Err(something_else(node)),
+            _ => Err(unexpected_response(node)),
         }
     }
 
     /// Fetches a node's clock, in milliseconds since the Unix epoch; 0 if the node does not report it.
-    pub async fn clock_of(&self, node: NodeId, patience: Duration) -> Result<i64, PeerError> {
-        let asked = question::What::Standings(StandingsRequest::default());
-        Ok(self.ask(node, asked, patience).await?.wall_ms)
+    pub async fn clock_of(&self, node: NodeId, timeout: Duration) -> Result<i64, PeerError> {
+        let request = question::What::Standings(StandingsRequest::default());
+        Ok(self.call(node, request, timeout).await?.wall_ms)
     }
 
     /// The last successful probe of each other node.
-    pub fn pulses(&self) -> Pulses {
-        self.0.read().pulses.clone()
+    pub fn probes(&self) -> PeerProbes {
+        self.0.read().probes.clone()
     }
 
-    async fn ask(&self, node: NodeId, what: question::What, patience: Duration) -> Result<Answer, PeerError> {
+    async fn call(&self, node: NodeId, request: question::What, timeout: Duration) -> Result<Answer, PeerError> {
         if self.0.read().simulated.is_some() {
-            return exchange::ask_alone(self.client(node)?, what, patience).await.map_err(failed(node));
+            return exchange::call_on_new_stream(self.client(node)?, request, timeout).await.map_err(failed(node));
         }
-        self.exchange(node)?.ask(what, patience).await.map_err(failed(node))
+        self.exchange(node)?.call(request, timeout).await.map_err(failed(node))
     }
 
     /// Whether a node responds to a probe in time, and is neither starting nor stopping.
-    pub async fn answers(&self, node: NodeId, patience: Duration) -> bool {
-        let asked = tokio::time::timeout(patience, self.standings(node, Vec::new(), patience));
-        matches!(asked.await, Ok(Ok(_)))
+    pub async fn is_reachable(&self, node: NodeId, timeout: Duration) -> bool {
+        let request = tokio::time::timeout(timeout, self.replica_statuses(node, Vec::new(), timeout));
+        matches!(request.await, Ok(Ok(_)))
     }
 
     /// Resolves when the stream to any node has ended. Notifications may be late, but the last one is never lost.
@@ -301,41 +311,41 @@ impl Peers {
 
     /// Whether a stream is open to a node.
     pub fn has_contact(&self, node: NodeId) -> bool {
-        self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_over())
+        self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_closed())
     }
 
     /// Returns the open exchange with a node, or starts one.
     fn exchange(&self, node: NodeId) -> Result<Arc<Exchange>, PeerError> {
-        if let Some(open) = self.0.read().exchanges.get(&node).filter(|exchange| !exchange.is_over()) {
+        if let Some(open) = self.0.read().exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
             return Ok(Arc::clone(open));
         }
         let mut client = self.client(node)?;
-        let mut known = self.0.write();
+        let mut registry = self.0.write();
         // Another task may have opened one meanwhile.
-        if let Some(open) = known.exchanges.get(&node).filter(|exchange| !exchange.is_over()) {
+        if let Some(open) = registry.exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
             return Ok(Arc::clone(open));
         }
         let open = move |questions| async move { client.exchange(questions).await.map(tonic::Response::into_inner) };
-        let exchange = Exchange::begin(open, Arc::clone(&known.lost));
-        known.exchanges.insert(node, Arc::clone(&exchange));
+        let exchange = Exchange::begin(open, Arc::clone(&registry.lost));
+        registry.exchanges.insert(node, Arc::clone(&exchange));
         Ok(exchange)
     }
 
     /// Returns a client for an address whose node id is unknown, for joining.
     pub fn at(&self, address: &str) -> Result<Client, PeerError> {
-        let known = self.0.read();
-        connect(address, Stamp::of(known.me.as_ref(), None), known.tls.as_ref())
+        let registry = self.0.read();
+        connect(address, IdentityInterceptor::of(registry.me.as_ref(), None), registry.tls.as_ref())
     }
 
     /// Checks that a request is addressed to this cluster and node.
     pub fn check(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let Some(me) = self.me() else { return Err(Status::unavailable("this node is still starting")) };
-        let said = |key| metadata.get(key).and_then(|v: &MetadataValue<Ascii>| v.to_str().ok());
-        if said(CLUSTER) != Some(&me.cluster) {
-            let of = said(CLUSTER).unwrap_or("none");
+        let value = |key| metadata.get(key).and_then(|v: &MetadataValue<Ascii>| v.to_str().ok());
+        if value(CLUSTER) != Some(&me.cluster) {
+            let of = value(CLUSTER).unwrap_or("none");
             return Err(Status::failed_precondition(format!("this node is in cluster {}, not {of}", me.cluster)));
         }
-        match said(TO) {
+        match value(TO) {
             Some(to) if to == me.node.0.to_string() => Ok(()),
             to => {
                 let to = to.unwrap_or("none");
@@ -350,7 +360,7 @@ pub fn failed(node: NodeId) -> impl FnOnce(Status) -> PeerError {
     move |status| PeerError::Failed { node: format!("node {node}"), status: Box::new(status) }
 }
 
-fn something_else(node: NodeId) -> PeerError {
+fn unexpected_response(node: NodeId) -> PeerError {
     failed(node)(Status::internal("unexpected response type"))
 }
 
@@ -363,15 +373,15 @@ pub fn server() -> Server {
 }
 
 /// Checks that an address accepts TCP connections.
-pub async fn listens(address: &str, patience: Duration) -> io::Result<()> {
-    tokio::time::timeout(patience, TcpStream::connect(address)).await??;
+pub async fn listens(address: &str, timeout: Duration) -> io::Result<()> {
+    tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
     Ok(())
 }
 
-fn connect(address: &str, stamp: Stamp, tls: Option<&Tls>) -> Result<Client, PeerError> {
-    let wrong = |e: &dyn std::fmt::Display| PeerError::Address { address: address.to_owned(), reason: e.to_string() };
+fn connect(address: &str, interceptor: IdentityInterceptor, tls: Option<&Tls>) -> Result<Client, PeerError> {
+    let invalid = |e: &dyn std::fmt::Display| PeerError::Address { address: address.to_owned(), reason: e.to_string() };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| wrong(&e))?
+        .map_err(|e| invalid(&e))?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE.0)
         .keep_alive_timeout(KEEP_ALIVE.1)
@@ -381,19 +391,19 @@ fn connect(address: &str, stamp: Stamp, tls: Option<&Tls>) -> Result<Client, Pee
         None => endpoint.connect_lazy(),
         Some(tls) => tls.channel(endpoint),
     };
-    Ok(client_over(Way::Connection(channel), stamp))
+    Ok(client_over(PeerChannel::Connection(channel), interceptor))
 }
 
-fn client_over(way: Way, stamp: Stamp) -> Client {
-    let client = PeerClient::with_interceptor(way, stamp);
+fn client_over(channel: PeerChannel, interceptor: IdentityInterceptor) -> Client {
+    let client = PeerClient::with_interceptor(channel, interceptor);
     client.max_decoding_message_size(MESSAGE_BYTES).max_encoding_message_size(MESSAGE_BYTES)
 }
 
 /// Adds the cluster, sender and recipient to the metadata of every request.
 #[derive(Clone, Default)]
-pub struct Stamp(Vec<(&'static str, MetadataValue<Ascii>)>);
+pub struct IdentityInterceptor(Vec<(&'static str, MetadataValue<Ascii>)>);
 
-impl Stamp {
+impl IdentityInterceptor {
     fn of(me: Option<&Identity>, to: Option<NodeId>) -> Self {
         let cluster = me.and_then(|me| Some((CLUSTER, me.cluster.parse().ok()?)));
         let from = me.map(|me| (FROM, me.node.0.into()));
@@ -402,7 +412,7 @@ impl Stamp {
     }
 }
 
-impl tonic::service::Interceptor for Stamp {
+impl tonic::service::Interceptor for IdentityInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         for (key, value) in &self.0 {
             request.metadata_mut().insert(*key, value.clone());
@@ -423,8 +433,10 @@ mod tests {
         peers.identify(me.clone());
         let stamped = |cluster: &str, to: u64| {
             let from = Identity { cluster: cluster.into(), node: NodeId(1) };
-            let stamped =
-                tonic::service::Interceptor::call(&mut Stamp::of(Some(&from), Some(NodeId(to))), Request::new(()));
+            let stamped = tonic::service::Interceptor::call(
+                &mut IdentityInterceptor::of(Some(&from), Some(NodeId(to))),
+                Request::new(()),
+            );
             stamped.unwrap().metadata().clone()
         };
         assert!(peers.check(&stamped("a", 7)).is_ok());

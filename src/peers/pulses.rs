@@ -15,7 +15,7 @@ use crate::model::NodeId;
 
 /// The result of a successful probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Pulse {
+pub struct PeerProbe {
     /// When the probe was sent.
     pub at: Duration,
     /// The peer's wall clock minus this node's monotonic clock; `None` if the peer's release does not report its clock.
@@ -24,26 +24,26 @@ pub struct Pulse {
 
 /// The last successful probe of each node; clones share the map.
 #[derive(Debug, Clone, Default)]
-pub struct Pulses(Arc<RwLock<BTreeMap<NodeId, Pulse>>>);
+pub struct PeerProbes(Arc<RwLock<BTreeMap<NodeId, PeerProbe>>>);
 
-impl Pulses {
-    pub fn note(&self, node: NodeId, pulse: Pulse) {
-        self.0.write().insert(node, pulse);
+impl PeerProbes {
+    pub fn record(&self, node: NodeId, probe: PeerProbe) {
+        self.0.write().insert(node, probe);
     }
 
     /// Drops the probes of removed nodes.
-    pub fn retain(&self, is_there: impl Fn(NodeId) -> bool) {
-        self.0.write().retain(|node, _| is_there(*node));
+    pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        self.0.write().retain(|node, _| is_member(*node));
     }
 
     /// The last successful probe of a node.
-    pub fn of(&self, node: NodeId) -> Option<Pulse> {
+    pub fn of(&self, node: NodeId) -> Option<PeerProbe> {
         self.0.read().get(&node).copied()
     }
 
     /// Whether a node's last successful probe is more recent than `within`.
     pub fn is_alive(&self, node: NodeId, now: Duration, within: Duration) -> bool {
-        self.of(node).is_some_and(|pulse| now.saturating_sub(pulse.at) < within)
+        self.of(node).is_some_and(|probe| now.saturating_sub(probe.at) < within)
     }
 
     /// The offset of a node's clock from cluster time, in milliseconds, if the node reports its clock.
@@ -54,7 +54,7 @@ impl Pulses {
 
     /// The clock offsets (`ahead_ms`) of all probes more recent than `within`.
     pub fn clocks(&self, now: Duration, within: Duration) -> Vec<i64> {
-        let fresh = |pulse: &&Pulse| now.saturating_sub(pulse.at) < within;
-        self.0.read().values().filter(fresh).filter_map(|pulse| pulse.ahead_ms).collect()
+        let fresh = |probe: &&PeerProbe| now.saturating_sub(probe.at) < within;
+        self.0.read().values().filter(fresh).filter_map(|probe| probe.ahead_ms).collect()
     }
 }

@@ -36,32 +36,32 @@ use super::CONNECT_TIMEOUT;
 use crate::config::GrpcTls;
 use crate::env::Clock;
 pub use keys::TlsError;
-use keys::{Files, Keys, carries, said};
+use keys::{TlsFiles, TlsKeys, describe_error, verify_name};
 
 /// How often the files are checked for changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent incoming handshakes; further connections wait. An idle client occupies one until the
 /// timeout, so the limit is high enough to leave capacity for real nodes.
-const HANDSHAKES: usize = 4096;
+const MAX_HANDSHAKES: usize = 4096;
 
 /// This node's TLS credentials and verification settings; clones share them.
 #[derive(Clone)]
-pub struct Tls(Arc<Shared>);
+pub struct Tls(Arc<TlsState>);
 
-struct Shared {
+struct TlsState {
     settings: GrpcTls,
     /// The name for which every node's certificate must be valid.
     name: Option<ServerName<'static>>,
     clock: Arc<dyn Clock>,
-    keys: ArcSwap<Keys>,
-    failures: Mutex<Failures>,
+    keys: ArcSwap<TlsKeys>,
+    failures: Mutex<HandshakeFailures>,
     expiry: Gauge,
 }
 
 /// The handshakes that failed since the last warning.
 #[derive(Default)]
-struct Failures {
+struct HandshakeFailures {
     count: u64,
     last: String,
 }
@@ -84,26 +84,26 @@ impl Tls {
                 reason: e.to_string(),
             })?),
         };
-        let keys = Keys::new(Files::read(settings).await?, name.as_ref(), &clock)?;
+        let keys = TlsKeys::new(TlsFiles::read(settings).await?, name.as_ref(), &clock)?;
         let expiry = Gauge::default();
         expiry.set(keys.expires);
         let help = "Expiry time of the certificate that this node presents to other nodes";
         registry.register("grpc_certificate_expiry_timestamp_seconds", help, expiry.clone());
         let (settings, keys, failures) = (settings.clone(), ArcSwap::from_pointee(keys), Mutex::default());
-        Ok(Some(Self(Arc::new(Shared { settings, name, clock, keys, failures, expiry }))))
+        Ok(Some(Self(Arc::new(TlsState { settings, name, clock, keys, failures, expiry }))))
     }
 
     /// Periodically reloads the files and logs failures. Never returns.
     pub async fn watch(self) {
         let mut before = None;
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
-            let wrong = self.look_again().await.err();
-            if let Some(e) = wrong.as_ref().filter(|_| wrong != before) {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            let failure = self.reload().await.err();
+            if let Some(e) = failure.as_ref().filter(|_| failure != before) {
                 tracing::warn!(error = %e, "new certificates cannot be used, keeping the previous ones");
             }
-            before = wrong;
-            let Failures { count, last } = std::mem::take(&mut *self.0.failures.lock());
+            before = failure;
+            let HandshakeFailures { count, last } = std::mem::take(&mut *self.0.failures.lock());
             if count > 0 {
                 tracing::warn!(count, last, "no TLS with other nodes");
             }
@@ -111,13 +111,13 @@ impl Tls {
     }
 
     /// Rereads the files. If they have changed and are valid, new connections use them.
-    pub async fn look_again(&self) -> Result<(), TlsError> {
+    pub async fn reload(&self) -> Result<(), TlsError> {
         let this = &*self.0;
-        let files = Files::read(&this.settings).await?;
+        let files = TlsFiles::read(&this.settings).await?;
         if files == this.keys.load().files {
             return Ok(());
         }
-        let keys = Keys::new(files, this.name.as_ref(), &this.clock)?;
+        let keys = TlsKeys::new(files, this.name.as_ref(), &this.clock)?;
         tracing::info!(expires = keys.expires, "new connections between nodes use the new certificates");
         this.expiry.set(keys.expires);
         this.keys.store(Arc::new(keys));
@@ -143,42 +143,43 @@ impl Tls {
         };
         let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
         tcp.set_nodelay(true)?;
-        let shaken = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().client.connect(name, tcp)).await;
-        shaken.map_err(io::Error::from).flatten().map_err(|e| self.failed(&format!("to {address}"), &e))
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().client.connect(name, tcp)).await;
+        handshake.map_err(io::Error::from).flatten().map_err(|e| self.failed(&format!("to {address}"), &e))
     }
 
     /// Performs the handshake on each incoming connection and yields the authenticated ones.
-    pub fn incoming(self, incoming: TcpIncoming) -> impl Stream<Item = io::Result<Secured>> {
-        let shaken = incoming.map(move |come| {
+    pub fn incoming(self, incoming: TcpIncoming) -> impl Stream<Item = io::Result<TlsConnection>> {
+        let handshake = incoming.map(move |connection| {
             let tls = self.clone();
             async move {
-                match come {
+                match connection {
                     Ok(tcp) => tls.accept(tcp).await.map(Ok),
                     Err(e) => Some(Err(e)),
                 }
             }
         });
-        shaken.buffer_unordered(HANDSHAKES).filter_map(ready)
+        handshake.buffer_unordered(MAX_HANDSHAKES).filter_map(ready)
     }
 
-    async fn accept(&self, tcp: TcpStream) -> Option<Secured> {
+    async fn accept(&self, tcp: TcpStream) -> Option<TlsConnection> {
         let from = tcp.peer_addr().map_or_else(|e| e.to_string(), |address| address.ip().to_string());
-        let shaken = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().server.accept(tcp)).await;
-        let shaken = shaken.map_err(io::Error::from).flatten().and_then(|stream| {
-            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().server.accept(tcp)).await;
+        let handshake = handshake.map_err(io::Error::from).flatten().and_then(|stream| {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             if let Some(name) = &self.0.name {
-                let shown = shown.ok_or(rustls::Error::NoCertificatesPresented).map_err(io::Error::other)?;
-                carries(shown, name).map_err(io::Error::other)?;
+                let certificate =
+                    certificate.ok_or(rustls::Error::NoCertificatesPresented).map_err(io::Error::other)?;
+                verify_name(certificate, name).map_err(io::Error::other)?;
             }
-            Ok(Secured(stream))
+            Ok(TlsConnection(stream))
         });
-        shaken.map_err(|e| self.failed(&format!("from {from}"), &e)).ok()
+        handshake.map_err(|e| self.failed(&format!("from {from}"), &e)).ok()
     }
 
     /// Records a failed handshake and returns an error with a readable reason.
     fn failed(&self, which: &str, e: &io::Error) -> io::Error {
         let tls = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
-        let reason = tls.map_or_else(|| e.to_string(), said);
+        let reason = tls.map_or_else(|| e.to_string(), describe_error);
         let mut failures = self.0.failures.lock();
         failures.count += 1;
         failures.last = format!("{which}: {reason}");
@@ -187,21 +188,21 @@ impl Tls {
 }
 
 /// An authenticated connection from another node.
-pub struct Secured(server::TlsStream<TcpStream>);
+pub struct TlsConnection(server::TlsStream<TcpStream>);
 
-impl Connected for Secured {
+impl Connected for TlsConnection {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for TlsConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, into)
     }
 }
 
-impl AsyncWrite for Secured {
+impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, from)
     }

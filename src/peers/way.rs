@@ -11,24 +11,25 @@ use tonic::transport::{self, Channel};
 
 use crate::model::NodeId;
 
-type Answered = Result<http::Response<Body>, StdError>;
+type TransportResult = Result<http::Response<Body>, StdError>;
 
 /// Delivers a request to a node's server in a simulation.
-pub type Carry = Arc<dyn Fn(NodeId, http::Request<Body>) -> BoxFuture<'static, Answered> + Send + Sync>;
+pub type SimulatedHandler =
+    Arc<dyn Fn(NodeId, http::Request<Body>) -> BoxFuture<'static, TransportResult> + Send + Sync>;
 
 /// The transport to one node.
 #[derive(Clone)]
-pub enum Way {
+pub enum PeerChannel {
     Connection(Channel),
-    Simulated(NodeId, Carry),
+    Simulated(NodeId, SimulatedHandler),
 }
 
-impl Service<http::Request<Body>> for Way {
+impl Service<http::Request<Body>> for PeerChannel {
     type Response = http::Response<Body>;
     type Error = StdError;
     type Future = Either<
         MapErr<<Channel as Service<http::Request<Body>>>::Future, fn(transport::Error) -> StdError>,
-        BoxFuture<'static, Answered>,
+        BoxFuture<'static, TransportResult>,
     >;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StdError>> {
@@ -41,7 +42,7 @@ impl Service<http::Request<Body>> for Way {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         match self {
             Self::Connection(channel) => Either::Left(channel.call(request).map_err(StdError::from)),
-            Self::Simulated(to, carry) => Either::Right(carry(*to, request)),
+            Self::Simulated(to, handler) => Either::Right(handler(*to, request)),
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::model::number::{format_g, format_g_precision};
 pub const API_LIMIT: usize = 10;
 
 /// Maximum total size of stored annotations. Further ones are only counted.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
 /// Approximate overhead per annotation, excluding its text.
 const ENTRY_BYTES: usize = 128;
@@ -52,7 +52,7 @@ pub struct Annotations {
     /// Approximate size of `entries`.
     bytes: usize,
     /// Number of warnings and infos dropped because of the size limit.
-    left_out: [usize; 2],
+    omitted: [usize; 2],
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -94,17 +94,17 @@ impl Annotations {
 
     /// Whether annotations present in both sets have the same spans. If not, positions depend on the merge order.
     pub fn agrees(&self, other: &Annotations) -> bool {
-        let place = |origin: &Origin| match origin {
+        let span_of = |origin: &Origin| match origin {
             Origin::Storage => None,
             Origin::Expression(span, _) => Some(*span),
         };
         let (few, many) = if self.len() < other.len() { (self, other) } else { (other, self) };
-        few.entries.iter().all(|(key, origin)| many.entries.get(key).is_none_or(|o| place(o) == place(origin)))
+        few.entries.iter().all(|(key, origin)| many.entries.get(key).is_none_or(|o| span_of(o) == span_of(origin)))
     }
 
     /// Whether no annotation was dropped.
     pub fn is_whole(&self) -> bool {
-        self.left_out == [0; 2]
+        self.omitted == [0; 2]
     }
 
     /// Lists all annotations with their spans; `None` if any was dropped, came from storage or carries extra data.
@@ -148,13 +148,13 @@ impl Annotations {
                 origin => self.insert((severity, text), origin),
             }
         }
-        self.left_out.iter_mut().zip(other.left_out).for_each(|(n, more)| *n += more);
+        self.omitted.iter_mut().zip(other.omitted).for_each(|(n, more)| *n += more);
     }
 
     fn insert(&mut self, key: (Severity, Box<str>), origin: Origin) {
         let bytes = ENTRY_BYTES + key.1.len();
-        if self.bytes + bytes > MOST_BYTES && !self.entries.contains_key(&key) {
-            self.left_out[key.0 as usize] += 1;
+        if self.bytes + bytes > MAX_BYTES && !self.entries.contains_key(&key) {
+            self.omitted[key.0 as usize] += 1;
         } else if self.entries.insert(key, origin).is_none() {
             self.bytes += bytes;
         }
@@ -175,7 +175,7 @@ impl Annotations {
     /// no limit), followed by a line with the number omitted, if any.
     pub fn render(&self, severity: Severity, query: &str, limit: usize) -> Vec<String> {
         let mut out = Vec::new();
-        let mut omitted = self.left_out[severity as usize];
+        let mut omitted = self.omitted[severity as usize];
         for ((_, text), origin) in self.entries.iter().filter(|((s, _), _)| *s == severity) {
             if limit > 0 && out.len() == limit {
                 omitted += 1;
@@ -251,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn texts_without_end_are_counted_and_not_kept() {
+    fn annotations_beyond_the_size_limit_are_only_counted() {
         let mut a = Annotations::default();
         (0..100_000).for_each(|i| a.warning(Span::default(), format!("{i:06}")));
-        assert!(a.bytes <= MOST_BYTES && a.entries.len() > 10_000);
+        assert!(a.bytes <= MAX_BYTES && a.entries.len() > 10_000);
         assert_eq!(a.render(Severity::Warning, "a", 10)[10], "99990 more warning annotations omitted");
         assert!(a.render(Severity::Info, "a", 10).is_empty());
     }

@@ -6,7 +6,7 @@
 //! *Not here:* syntax (`parser`).
 
 use super::ast::{Ast, Call, Cardinality, Expr, ExprId, VectorSelector};
-use super::error::Mistake;
+use super::error::RawParseError;
 use super::operator::AggregateOp;
 use super::position::Span;
 use super::signature::FunctionName;
@@ -15,49 +15,49 @@ use crate::model::METRIC_NAME;
 use crate::model::labels::Quoted;
 
 /// A pending check.
-enum Task {
+enum CheckTask {
     /// Run a node's pre-order checks and schedule its children.
     Enter(ExprId),
     /// Run a node's post-order checks.
     Leave(ExprId),
     /// Check the type of an operand that has passed its own checks.
-    Expect { operand: ExprId, wanted: ValueType, place: Place },
+    Expect { operand: ExprId, expected: ValueType, role: OperandRole },
 }
 
 #[derive(Clone, Copy)]
-enum Place {
+enum OperandRole {
     Aggregation,
     Parameter,
     Call(&'static str),
 }
 
 /// Checks the tree and completes the matching of its binary operations.
-pub(super) fn check(ast: &mut Ast) -> Result<(), Mistake> {
-    let mut tasks = vec![Task::Enter(ast.root)];
+pub(super) fn check(ast: &mut Ast) -> Result<(), RawParseError> {
+    let mut tasks = vec![CheckTask::Enter(ast.root)];
     while let Some(task) = tasks.pop() {
         match task {
-            Task::Enter(id) => enter(ast, id, &mut tasks)?,
-            Task::Leave(id) => leave(ast, id)?,
-            Task::Expect { operand, wanted, place } => expect(ast, operand, wanted, place)?,
+            CheckTask::Enter(id) => enter(ast, id, &mut tasks)?,
+            CheckTask::Leave(id) => leave(ast, id)?,
+            CheckTask::Expect { operand, expected, role } => expect(ast, operand, expected, role)?,
         }
     }
     Ok(())
 }
 
-fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<Task>) -> Result<(), Mistake> {
+fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<CheckTask>) -> Result<(), RawParseError> {
     let first = tasks.len();
     match ast.expr(id) {
         Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => {}
         Expr::Vector(selector) => check_selector(selector, ast.span(id))?,
         Expr::Aggregate(aggregate) => {
-            let wanted = ValueType::Vector;
-            tasks.push(Task::Enter(aggregate.expr));
-            tasks.push(Task::Expect { operand: aggregate.expr, wanted, place: Place::Aggregation });
+            let expected = ValueType::Vector;
+            tasks.push(CheckTask::Enter(aggregate.expr));
+            tasks.push(CheckTask::Expect { operand: aggregate.expr, expected, role: OperandRole::Aggregation });
             if let Some(operand) = aggregate.param {
                 let counts = aggregate.op == AggregateOp::CountValues;
-                let wanted = if counts { ValueType::String } else { ValueType::Scalar };
-                tasks.push(Task::Enter(operand));
-                tasks.push(Task::Expect { operand, wanted, place: Place::Parameter });
+                let expected = if counts { ValueType::String } else { ValueType::Scalar };
+                tasks.push(CheckTask::Enter(operand));
+                tasks.push(CheckTask::Expect { operand, expected, role: OperandRole::Parameter });
             }
         }
         Expr::Call(call) => {
@@ -66,8 +66,8 @@ fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<Task>) -> Result<(), Mistake> {
             push_arguments(call, tasks);
         }
         Expr::Binary(_) | Expr::Unary { .. } | Expr::Paren(_) | Expr::Subquery(_) | Expr::Matrix(_) => {
-            tasks.extend(ast.children(id).into_iter().map(Task::Enter));
-            tasks.push(Task::Leave(id));
+            tasks.extend(ast.children(id).into_iter().map(CheckTask::Enter));
+            tasks.push(CheckTask::Leave(id));
         }
     }
     // Reverse, so that tasks are popped in the order they were pushed.
@@ -75,121 +75,121 @@ fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<Task>) -> Result<(), Mistake> {
     Ok(())
 }
 
-fn leave(ast: &mut Ast, id: ExprId) -> Result<(), Mistake> {
+fn leave(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
     let span = ast.span(id);
     match ast.expr(id) {
         Expr::Binary(_) => check_binary(ast, id),
         Expr::Unary { expr, .. } => match ast.value_type(*expr) {
             ValueType::Scalar | ValueType::Vector => Ok(()),
             other => {
-                let wanted = "unary expression only allowed on expressions of type scalar or instant vector";
-                Err(Mistake::new(span, format!("{wanted}, got \"{other}\"")))
+                let expected = "unary expression only allowed on expressions of type scalar or instant vector";
+                Err(RawParseError::new(span, format!("{expected}, got \"{other}\"")))
             }
         },
         Expr::Subquery(subquery) => match ast.value_type(subquery.expr) {
             ValueType::Vector => Ok(()),
             other => {
                 let got = other.raw_name();
-                Err(Mistake::new(span, format!("subquery is only allowed on instant vector, got {got} instead")))
+                Err(RawParseError::new(span, format!("subquery is only allowed on instant vector, got {got} instead")))
             }
         },
         _ => Ok(()),
     }
 }
 
-fn expect(ast: &Ast, operand: ExprId, wanted: ValueType, place: Place) -> Result<(), Mistake> {
+fn expect(ast: &Ast, operand: ExprId, expected: ValueType, role: OperandRole) -> Result<(), RawParseError> {
     let got = ast.value_type(operand);
-    if got == wanted {
+    if got == expected {
         return Ok(());
     }
-    let place = match place {
-        Place::Aggregation => "aggregation expression".to_owned(),
-        Place::Parameter => "aggregation parameter".to_owned(),
-        Place::Call(name) => format!("call to function \"{name}\""),
+    let role = match role {
+        OperandRole::Aggregation => "aggregation expression".to_owned(),
+        OperandRole::Parameter => "aggregation parameter".to_owned(),
+        OperandRole::Call(name) => format!("call to function \"{name}\""),
     };
-    Err(Mistake::new(ast.span(operand), format!("expected type {wanted} in {place}, got {got}")))
+    Err(RawParseError::new(ast.span(operand), format!("expected type {expected} in {role}, got {got}")))
 }
 
-fn check_selector(selector: &VectorSelector, span: Span) -> Result<(), Mistake> {
+fn check_selector(selector: &VectorSelector, span: Span) -> Result<(), RawParseError> {
     if let Some(name) = &selector.name {
         let inside = &selector.matchers[..selector.matchers.len().saturating_sub(1)];
         return match inside.iter().find(|m| *m.name == *METRIC_NAME) {
             None => Ok(()),
-            Some(again) => {
-                let names = format!("{} or {}", Quoted(name), Quoted(&again.value));
-                Err(Mistake::new(span, format!("metric name must not be set twice: {names}")))
+            Some(duplicate) => {
+                let names = format!("{} or {}", Quoted(name), Quoted(&duplicate.value));
+                Err(RawParseError::new(span, format!("metric name must not be set twice: {names}")))
             }
         };
     }
     if selector.matchers.iter().all(|m| m.matches_empty()) {
-        return Err(Mistake::new(span, "vector selector must contain at least one non-empty matcher"));
+        return Err(RawParseError::new(span, "vector selector must contain at least one non-empty matcher"));
     }
     Ok(())
 }
 
-fn check_arity(call: &Call, span: Span) -> Result<(), Mistake> {
+fn check_arity(call: &Call, span: Span) -> Result<(), RawParseError> {
     let function = call.function;
     let (declared, got) = (function.args.len(), call.args.len());
     let required = declared.saturating_sub(1);
-    let most = required + usize::try_from(function.variadic).unwrap_or(0);
-    let wanted = match function.variadic {
+    let max_args = required + usize::try_from(function.variadic).unwrap_or(0);
+    let expected = match function.variadic {
         0 if declared != got => declared.to_string(),
         0 => return Ok(()),
         _ if required > got => format!("at least {required}"),
-        1.. if most < got => format!("at most {most}"),
+        1.. if max_args < got => format!("at most {max_args}"),
         _ => return Ok(()),
     };
     let name = function.name;
-    Err(Mistake::new(span, format!("expected {wanted} argument(s) in call to \"{name}\", got {got}")))
+    Err(RawParseError::new(span, format!("expected {expected} argument(s) in call to \"{name}\", got {got}")))
 }
 
 /// The second argument of `info` is a selector without a name: it selects labels, not series.
-fn check_info(ast: &Ast, call: &Call) -> Result<(), Mistake> {
+fn check_info(ast: &Ast, call: &Call) -> Result<(), RawParseError> {
     let (FunctionName::Info, Some(selector)) = (call.function.id, call.args.get(1)) else { return Ok(()) };
-    expect(ast, *selector, ValueType::Vector, Place::Call(call.function.name))?;
+    expect(ast, *selector, ValueType::Vector, OperandRole::Call(call.function.name))?;
     match ast.expr(*selector) {
         Expr::Vector(vs) if vs.name.is_none() => Ok(()),
         Expr::Vector(_) => {
-            Err(Mistake::new(ast.span(*selector), "expected label selectors only, got vector selector instead"))
+            Err(RawParseError::new(ast.span(*selector), "expected label selectors only, got vector selector instead"))
         }
-        _ => Err(Mistake::new(ast.span(*selector), "expected label selectors only")),
+        _ => Err(RawParseError::new(ast.span(*selector), "expected label selectors only")),
     }
 }
 
-fn push_arguments(call: &Call, tasks: &mut Vec<Task>) {
+fn push_arguments(call: &Call, tasks: &mut Vec<CheckTask>) {
     let types = call.function.args;
     for (at, operand) in call.args.iter().copied().enumerate() {
-        let Some(wanted) = types.get(at).or(types.last()).copied() else { return };
+        let Some(expected) = types.get(at).or(types.last()).copied() else { return };
         // Skip the second argument of `info`: it was checked already, and may match everything.
         if call.function.id != FunctionName::Info || at != 1 {
-            tasks.push(Task::Enter(operand));
+            tasks.push(CheckTask::Enter(operand));
         }
-        tasks.push(Task::Expect { operand, wanted, place: Place::Call(call.function.name) });
+        tasks.push(CheckTask::Expect { operand, expected, role: OperandRole::Call(call.function.name) });
     }
 }
 
-fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), Mistake> {
+fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
     let Expr::Binary(binary) = ast.expr(id) else { return Ok(()) };
     let span = ast.span(id);
     let op = binary.op;
     let (left, right) = (ast.value_type(binary.lhs), ast.value_type(binary.rhs));
     let operator = || operator_span(&ast.text, ast.span(binary.lhs), ast.span(binary.rhs));
     if binary.return_bool && !op.is_comparison() {
-        return Err(Mistake::new(operator(), "bool modifier can only be used on comparison operators"));
+        return Err(RawParseError::new(operator(), "bool modifier can only be used on comparison operators"));
     }
     let scalars = left == ValueType::Scalar && right == ValueType::Scalar;
     if op.is_comparison() && !binary.return_bool && scalars {
-        return Err(Mistake::new(operator(), "comparisons between scalars must use BOOL modifier"));
+        return Err(RawParseError::new(operator(), "comparisons between scalars must use BOOL modifier"));
     }
     let Some(matching) = &binary.matching else { return Ok(()) };
     if let Some(label) = matching.labels.iter().find(|label| matching.on && matching.include.contains(label)) {
         let message = format!("label {} must not occur in ON and GROUP clause at once", Quoted(label));
-        return Err(Mistake::new(operator(), message));
+        return Err(RawParseError::new(operator(), message));
     }
     for (operand, value_type) in [(binary.lhs, left), (binary.rhs, right)] {
         if !matches!(value_type, ValueType::Scalar | ValueType::Vector) {
             let message = "binary expression must contain only scalar and instant vector types";
-            return Err(Mistake::new(ast.span(operand), message));
+            return Err(RawParseError::new(ast.span(operand), message));
         }
     }
     let fills = matching.fill_left.is_some() || matching.fill_right.is_some();
@@ -204,11 +204,11 @@ fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), Mistake> {
         true if op.is_set() && fills => "filling in missing series not allowed for set operators".to_owned(),
         _ => return complete_matching(ast, id, vectors),
     };
-    Err(Mistake::new(span, mistake))
+    Err(RawParseError::new(span, mistake))
 }
 
 /// Only vectors are matched, and set operators match many to many.
-fn complete_matching(ast: &mut Ast, id: ExprId, vectors: bool) -> Result<(), Mistake> {
+fn complete_matching(ast: &mut Ast, id: ExprId, vectors: bool) -> Result<(), RawParseError> {
     if let Expr::Binary(binary) = ast.expr_mut(id) {
         match &mut binary.matching {
             Some(matching) if vectors && binary.op.is_set() => matching.cardinality = Cardinality::ManyToMany,

@@ -60,20 +60,20 @@ pub fn fold_durations(ast: &mut Ast, grid: &StepGrid) -> Result<(), ParseError> 
 }
 
 fn milliseconds(ast: &Ast, grid: &StepGrid, expr: ExprId, negative_allowed: bool) -> Result<i64, ParseError> {
-    let seconds = evaluate(ast, grid, expr).map_err(|(at, message)| mistake(ast, at, message))?;
+    let seconds = evaluate(ast, grid, expr).map_err(|(at, message)| duration_error(ast, at, message))?;
     if seconds <= 0. && !negative_allowed {
-        return Err(mistake(ast, expr, "duration must be greater than 0"));
+        return Err(duration_error(ast, expr, "duration must be greater than 0"));
     }
     // The duration must fit in `i64` nanoseconds, as in Prometheus.
     if seconds.is_nan() || seconds.abs() > i64::MAX as f64 / 1e9 {
-        return Err(mistake(ast, expr, "duration is out of range"));
+        return Err(duration_error(ast, expr, "duration is out of range"));
     }
     Ok(seconds_to_ms(seconds))
 }
 
-type Evaluated = Result<f64, (ExprId, &'static str)>;
+type FoldResult = Result<f64, (ExprId, &'static str)>;
 
-fn evaluate(ast: &Ast, grid: &StepGrid, id: ExprId) -> Evaluated {
+fn evaluate(ast: &Ast, grid: &StepGrid, id: ExprId) -> FoldResult {
     let expr = match ast.expr(id) {
         Expr::Number { value, .. } => return Ok(*value),
         Expr::Duration(expr) => expr,
@@ -99,7 +99,7 @@ fn evaluate(ast: &Ast, grid: &StepGrid, id: ExprId) -> Evaluated {
     })
 }
 
-fn mistake(ast: &Ast, at: ExprId, message: &str) -> ParseError {
+fn duration_error(ast: &Ast, at: ExprId, message: &str) -> ParseError {
     let span = ast.span(at);
     // Prometheus' error has no position field here, so the byte offsets go in the message.
     let message = format!("{}:{}: {message}", span.start, span.end);
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_durations_that_are_no_durations() {
+    fn rejects_invalid_durations() {
         let grid = StepGrid::instant(0);
         let fails = |text| range_ms(text, grid).unwrap_err();
         assert_eq!(fails("foo[step()]"), "4:10: duration must be greater than 0");

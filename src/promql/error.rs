@@ -20,8 +20,8 @@ pub struct ParseError {
 }
 
 impl ParseError {
-    pub(super) fn new(mistake: Mistake, query: &str) -> Self {
-        let Mistake { span, message } = mistake;
+    pub(super) fn new(error: RawParseError, query: &str) -> Self {
+        let RawParseError { span, message } = error;
         let position = if query.is_empty() { None } else { LineCol::of(query, span.start) };
         Self { span, position, message }
     }
@@ -47,12 +47,12 @@ impl HasKind for ParseError {
 
 /// A parse error whose line and column have not been computed yet.
 #[derive(Debug)]
-pub(super) struct Mistake {
+pub(super) struct RawParseError {
     pub span: Span,
     pub message: String,
 }
 
-impl Mistake {
+impl RawParseError {
     pub fn new(span: Span, message: impl Into<String>) -> Self {
         Self { span, message: message.into() }
     }

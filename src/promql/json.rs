@@ -8,11 +8,11 @@
 use serde_json::json;
 
 use super::ast::{Ast, At, Binary, Expr, ExprId, Shift, VectorSelector};
-use super::printer::{Piece, duration_op_text};
+use super::printer::{PrintItem, duration_op_text};
 use crate::model::number::format_f;
 
 /// Builder for one JSON object.
-struct Object(Vec<Piece>);
+struct Object(Vec<PrintItem>);
 
 impl Object {
     fn new() -> Self {
@@ -21,31 +21,31 @@ impl Object {
 
     fn key(&mut self, name: &str) {
         let separator = if self.0.is_empty() { '{' } else { ',' };
-        self.0.push(Piece::Text(format!("{separator}\"{name}\":")));
+        self.0.push(PrintItem::Text(format!("{separator}\"{name}\":")));
     }
 
     fn field(&mut self, name: &str, value: impl Into<serde_json::Value>) -> &mut Self {
         self.key(name);
-        self.0.push(Piece::Text(value.into().to_string()));
+        self.0.push(PrintItem::Text(value.into().to_string()));
         self
     }
 
     fn node(&mut self, name: &str, node: Option<ExprId>) -> &mut Self {
         self.key(name);
-        self.0.push(node.map_or(Piece::Fixed("null"), Piece::Node));
+        self.0.push(node.map_or(PrintItem::Fixed("null"), PrintItem::Node));
         self
     }
 
     fn nodes(&mut self, name: &str, nodes: &[ExprId]) -> &mut Self {
         self.key(name);
-        self.0.push(Piece::Fixed("["));
+        self.0.push(PrintItem::Fixed("["));
         for (at, node) in nodes.iter().enumerate() {
             if at > 0 {
-                self.0.push(Piece::Fixed(","));
+                self.0.push(PrintItem::Fixed(","));
             }
-            self.0.push(Piece::Node(*node));
+            self.0.push(PrintItem::Node(*node));
         }
-        self.0.push(Piece::Fixed("]"));
+        self.0.push(PrintItem::Fixed("]"));
         self
     }
 }
@@ -54,15 +54,15 @@ impl Ast {
     /// The tree as JSON text.
     pub fn to_json(&self) -> String {
         let mut out = String::new();
-        let mut stack = vec![Piece::Node(self.root)];
+        let mut stack = vec![PrintItem::Node(self.root)];
         while let Some(piece) = stack.pop() {
             match piece {
-                Piece::Text(text) => out.push_str(&text),
-                Piece::Fixed(text) => out.push_str(text),
-                Piece::Node(id) => {
+                PrintItem::Text(text) => out.push_str(&text),
+                PrintItem::Fixed(text) => out.push_str(text),
+                PrintItem::Node(id) => {
                     let mut object = Object::new();
                     self.describe(id, &mut object);
-                    object.0.push(Piece::Fixed("}"));
+                    object.0.push(PrintItem::Fixed("}"));
                     stack.extend(object.0.into_iter().rev());
                 }
             }

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* values of literals (`literal`), grammar (`parser`).
 
-use super::error::Mistake;
+use super::error::RawParseError;
 use super::operator::BinaryOp;
 use super::position::Span;
 use super::token::{Keyword, Kind, Token};
@@ -27,7 +27,7 @@ pub(super) struct Lexer<'a> {
     got_colon: bool,
 }
 
-type Lexed = Result<Kind, Mistake>;
+type LexResult = Result<Kind, RawParseError>;
 
 impl<'a> Lexer<'a> {
     pub fn new(text: &'a str) -> Self {
@@ -45,7 +45,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Returns the next token, or [`Kind::Eof`] on every call after the end.
-    pub fn next(&mut self) -> Result<Token, Mistake> {
+    pub fn next(&mut self) -> Result<Token, RawParseError> {
         self.skip_space();
         self.start = self.pos;
         let kind = if self.in_braces {
@@ -98,17 +98,17 @@ impl<'a> Lexer<'a> {
     }
 
     /// An error that spans from the current token to the end of the text, as in Prometheus.
-    fn mistake(&self, message: impl Into<String>) -> Mistake {
-        Mistake::new(Span::new(self.start, self.text.len()), message)
+    fn error(&self, message: impl Into<String>) -> RawParseError {
+        RawParseError::new(Span::new(self.start, self.text.len()), message)
     }
 
     /// An error that starts just after the current token.
-    fn mistake_behind(&mut self, message: String) -> Mistake {
+    fn error_after_token(&mut self, message: String) -> RawParseError {
         self.start = self.pos;
-        self.mistake(message)
+        self.error(message)
     }
 
-    fn statement(&mut self) -> Lexed {
+    fn statement(&mut self) -> LexResult {
         let Some(c) = self.bump() else { return self.end_of_input() };
         Ok(match c {
             ',' => Kind::Comma,
@@ -120,10 +120,10 @@ impl<'a> Lexer<'a> {
             '^' => Kind::Op(BinaryOp::Pow),
             '@' => Kind::At,
             '=' if self.accept('=') => Kind::Op(BinaryOp::Eq),
-            '=' if self.peek() == Some('~') => return Err(self.mistake("unexpected character after '=': '~'")),
+            '=' if self.peek() == Some('~') => return Err(self.error("unexpected character after '=': '~'")),
             '=' => Kind::Assign,
             '!' if self.accept('=') => Kind::Op(BinaryOp::Ne),
-            '!' => return Err(self.mistake(format!("unexpected character after '!': {}", quoted_char(self.peek())))),
+            '!' => return Err(self.error(format!("unexpected character after '!': {}", quoted_char(self.peek())))),
             '<' if self.accept('=') => Kind::Op(BinaryOp::Le),
             '<' if self.accept('/') => Kind::Op(BinaryOp::TrimUpper),
             '<' => Kind::Op(BinaryOp::Lt),
@@ -144,15 +144,15 @@ impl<'a> Lexer<'a> {
             _ if is_alpha(c) || c == ':' => {
                 return if self.in_brackets { self.in_bracket_word(c) } else { self.word() };
             }
-            _ => return Err(self.mistake(format!("unexpected character: {}", quoted_char(Some(c))))),
+            _ => return Err(self.error(format!("unexpected character: {}", quoted_char(Some(c))))),
         })
     }
 
-    fn end_of_input(&self) -> Lexed {
+    fn end_of_input(&self) -> LexResult {
         match (self.paren_depth, self.in_brackets) {
             (0, false) => Ok(Kind::Eof),
-            (0, true) => Err(self.mistake("unclosed left bracket")),
-            _ => Err(self.mistake("unclosed left parenthesis")),
+            (0, true) => Err(self.error("unclosed left bracket")),
+            _ => Err(self.error("unclosed left parenthesis")),
         }
     }
 
@@ -161,17 +161,17 @@ impl<'a> Lexer<'a> {
         Kind::LeftParen
     }
 
-    fn right_paren(&mut self) -> Lexed {
+    fn right_paren(&mut self) -> LexResult {
         let Some(depth) = self.paren_depth.checked_sub(1) else {
-            return Err(self.mistake_behind("unexpected right parenthesis ')'".to_owned()));
+            return Err(self.error_after_token("unexpected right parenthesis ')'".to_owned()));
         };
         self.paren_depth = depth;
         Ok(Kind::RightParen)
     }
 
-    fn left_bracket(&mut self) -> Lexed {
+    fn left_bracket(&mut self) -> LexResult {
         if self.in_brackets {
-            return Err(self.mistake("unexpected left bracket '['"));
+            return Err(self.error("unexpected left bracket '['"));
         }
         self.in_brackets = true;
         self.before_duration = true;
@@ -180,9 +180,9 @@ impl<'a> Lexer<'a> {
         Ok(Kind::LeftBracket)
     }
 
-    fn right_bracket(&mut self) -> Lexed {
+    fn right_bracket(&mut self) -> LexResult {
         if !self.in_brackets {
-            return Err(self.mistake("unexpected right bracket ']'"));
+            return Err(self.error("unexpected right bracket ']'"));
         }
         self.in_brackets = false;
         self.before_duration = false;
@@ -190,21 +190,21 @@ impl<'a> Lexer<'a> {
     }
 
     /// Scans a colon or a duration function after the first number in brackets.
-    fn in_bracket_word(&mut self, first: char) -> Lexed {
+    fn in_bracket_word(&mut self, first: char) -> LexResult {
         if first == ':' {
             if self.got_colon {
-                return Err(self.mistake("unexpected colon ':'"));
+                return Err(self.error("unexpected colon ':'"));
             }
             self.got_colon = true;
             return Ok(Kind::Colon);
         }
         self.duration_function()
-            .ok_or_else(|| self.mistake(format!("unexpected character: {}, expected ':'", quoted_char(Some(first)))))
+            .ok_or_else(|| self.error(format!("unexpected character: {}, expected ':'", quoted_char(Some(first)))))
     }
 
-    fn duration_expression(&mut self) -> Lexed {
+    fn duration_expression(&mut self) -> LexResult {
         let Some(c) = self.bump() else {
-            return Err(self.mistake("unexpected end of input in duration expression"));
+            return Err(self.error("unexpected end of input in duration expression"));
         };
         Ok(match c {
             ']' => return self.right_bracket(),
@@ -223,17 +223,17 @@ impl<'a> Lexer<'a> {
             _ => {
                 let function = if is_alpha(c) { self.duration_function() } else { None };
                 let wrong = || format!("unexpected character in duration expression: {}", quoted_char(Some(c)));
-                return function.ok_or_else(|| self.mistake(wrong()));
+                return function.ok_or_else(|| self.error(wrong()));
             }
         })
     }
 
-    fn colon_before_number(&mut self) -> Lexed {
+    fn colon_before_number(&mut self) -> LexResult {
         if !self.got_duration {
-            return Err(self.mistake_behind("unexpected colon before duration in duration expression".to_owned()));
+            return Err(self.error_after_token("unexpected colon before duration in duration expression".to_owned()));
         }
         if self.got_colon {
-            return Err(self.mistake_behind("unexpected repeated colon in duration expression".to_owned()));
+            return Err(self.error_after_token("unexpected repeated colon in duration expression".to_owned()));
         }
         self.got_colon = true;
         Ok(Kind::Colon)
@@ -255,8 +255,8 @@ impl<'a> Lexer<'a> {
         Some(Kind::Word(word))
     }
 
-    fn inside_braces(&mut self) -> Lexed {
-        let Some(c) = self.bump() else { return Err(self.mistake("unexpected end of input inside braces")) };
+    fn inside_braces(&mut self) -> LexResult {
+        let Some(c) = self.bump() else { return Err(self.error("unexpected end of input inside braces")) };
         Ok(match c {
             ',' => Kind::Comma,
             '"' | '\'' | '`' => return self.string(c),
@@ -266,9 +266,9 @@ impl<'a> Lexer<'a> {
             '!' if self.accept('=') => Kind::Op(BinaryOp::Ne),
             '!' => {
                 let next = quoted_char(self.peek());
-                return Err(self.mistake(format!("unexpected character after '!' inside braces: {next}")));
+                return Err(self.error(format!("unexpected character after '!' inside braces: {next}")));
             }
-            '{' => return Err(self.mistake("unexpected left brace '{'")),
+            '{' => return Err(self.error("unexpected left brace '{'")),
             '}' => {
                 self.in_braces = false;
                 Kind::RightBrace
@@ -279,11 +279,11 @@ impl<'a> Lexer<'a> {
                 }
                 Kind::Identifier
             }
-            _ => return Err(self.mistake(format!("unexpected character inside braces: {}", quoted_char(Some(c))))),
+            _ => return Err(self.error(format!("unexpected character inside braces: {}", quoted_char(Some(c))))),
         })
     }
 
-    fn word(&mut self) -> Lexed {
+    fn word(&mut self) -> LexResult {
         while self.peek().is_some_and(|c| is_alphanumeric(c) || c == ':') {
             self.pos += 1;
         }

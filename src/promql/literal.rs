@@ -22,7 +22,7 @@ pub(super) fn number(text: &str) -> Result<f64, String> {
     if let Some(n) = integer(text) {
         return Ok(n as f64);
     }
-    let error = |what| format!("error parsing number: strconv.ParseFloat: parsing {}: {what}", Quoted(text));
+    let error = |reason| format!("error parsing number: strconv.ParseFloat: parsing {}: {reason}", Quoted(text));
     match text.to_ascii_lowercase().as_str() {
         "inf" => return Ok(f64::INFINITY),
         "nan" => return Ok(f64::NAN),

@@ -6,7 +6,7 @@
 //! *Not here:* the one-line form (`printer`).
 
 use super::ast::{Ast, Expr, ExprId};
-use super::printer::{Piece, aggregate_text, binary_text, pieces, subquery_suffix};
+use super::printer::{PrintItem, aggregate_text, binary_text, print_items, subquery_suffix};
 
 /// Longest line that is not broken, in bytes.
 pub const LINE_WIDTH: usize = 100;
@@ -14,9 +14,9 @@ pub const LINE_WIDTH: usize = 100;
 /// Maximum size of a formatted query, in bytes.
 const OUTPUT_LIMIT: usize = 16 << 20;
 
-enum Task {
+enum PrettyTask {
     Pretty(ExprId, usize),
-    OneLine(Piece),
+    OneLine(PrintItem),
     Indent(usize),
     /// Suppresses the next indentation, for the operand of a unary sign.
     Unindent,
@@ -32,29 +32,29 @@ impl Ast {
     fn pretty_within(&self, width: usize) -> String {
         let lengths = self.one_line_lengths();
         let mut out = String::new();
-        let mut tasks = vec![Task::Pretty(self.root, 0)];
+        let mut tasks = vec![PrettyTask::Pretty(self.root, 0)];
         let mut unindent = false;
         while let Some(task) = tasks.pop() {
             let first = tasks.len();
             match task {
-                Task::Pretty(id, level) => {
+                PrettyTask::Pretty(id, level) => {
                     self.push_tasks(id, level, lengths[id.0 as usize] <= width, &mut tasks);
                     tasks[first..].reverse();
                 }
-                Task::OneLine(Piece::Node(id)) => {
-                    tasks.extend(pieces(self, id).into_iter().rev().map(Task::OneLine));
+                PrettyTask::OneLine(PrintItem::Node(id)) => {
+                    tasks.extend(print_items(self, id).into_iter().rev().map(PrettyTask::OneLine));
                 }
-                Task::OneLine(Piece::Text(text)) => {
+                PrettyTask::OneLine(PrintItem::Text(text)) => {
                     unindent = false;
                     out.push_str(&text);
                 }
-                Task::OneLine(Piece::Fixed(text)) => {
+                PrettyTask::OneLine(PrintItem::Fixed(text)) => {
                     unindent = false;
                     out.push_str(text);
                 }
-                Task::Indent(_) if unindent => {}
-                Task::Indent(level) => push_indent(&mut out, level),
-                Task::Unindent => unindent = true,
+                PrettyTask::Indent(_) if unindent => {}
+                PrettyTask::Indent(level) => push_indent(&mut out, level),
+                PrettyTask::Unindent => unindent = true,
             }
             if out.len() > OUTPUT_LIMIT {
                 return self.to_string();
@@ -64,57 +64,61 @@ impl Ast {
     }
 
     /// Appends the tasks that print a node, in output order.
-    fn push_tasks(&self, id: ExprId, level: usize, fits: bool, tasks: &mut Vec<Task>) {
-        let fixed = |text| Task::OneLine(Piece::Fixed(text));
-        let text = |text| Task::OneLine(Piece::Text(text));
+    fn push_tasks(&self, id: ExprId, level: usize, fits: bool, tasks: &mut Vec<PrettyTask>) {
+        let fixed = |text| PrettyTask::OneLine(PrintItem::Fixed(text));
+        let text = |text| PrettyTask::OneLine(PrintItem::Text(text));
         match self.expr(id) {
             Expr::Unary { negative, expr } => {
                 let sign = fixed(if *negative { "-" } else { "+" });
-                tasks.extend([Task::Indent(level), sign, Task::Unindent, Task::Pretty(*expr, level)]);
+                tasks.extend([PrettyTask::Indent(level), sign, PrettyTask::Unindent, PrettyTask::Pretty(*expr, level)]);
             }
             // A subquery that fits on one line is never indented.
-            Expr::Subquery(_) if fits => tasks.push(Task::OneLine(Piece::Node(id))),
+            Expr::Subquery(_) if fits => tasks.push(PrettyTask::OneLine(PrintItem::Node(id))),
             Expr::Subquery(subquery) => {
-                tasks.extend([Task::Pretty(subquery.expr, level), text(subquery_suffix(self, subquery))]);
+                tasks.extend([PrettyTask::Pretty(subquery.expr, level), text(subquery_suffix(self, subquery))]);
             }
             Expr::Binary(binary) if !fits => {
-                tasks.extend([Task::Pretty(binary.lhs, level + 1), fixed("\n"), Task::Indent(level)]);
-                tasks.extend([text(binary_text(binary)), fixed("\n"), Task::Pretty(binary.rhs, level + 1)]);
+                tasks.extend([PrettyTask::Pretty(binary.lhs, level + 1), fixed("\n"), PrettyTask::Indent(level)]);
+                tasks.extend([text(binary_text(binary)), fixed("\n"), PrettyTask::Pretty(binary.rhs, level + 1)]);
             }
             Expr::Aggregate(aggregate) if !fits => {
-                tasks.extend([Task::Indent(level), text(aggregate_text(aggregate))]);
+                tasks.extend([PrettyTask::Indent(level), text(aggregate_text(aggregate))]);
                 self.push_arguments(aggregate.param.iter().chain([&aggregate.expr]), level, tasks);
             }
             Expr::Call(call) if !fits && !call.args.is_empty() => {
-                tasks.extend([Task::Indent(level), fixed(call.function.name)]);
+                tasks.extend([PrettyTask::Indent(level), fixed(call.function.name)]);
                 self.push_arguments(call.args.iter(), level, tasks);
             }
             Expr::Paren(inner) if !fits => {
-                tasks.push(Task::Indent(level));
+                tasks.push(PrettyTask::Indent(level));
                 self.push_arguments([inner].into_iter(), level, tasks);
             }
-            _ => tasks.extend([Task::Indent(level), Task::OneLine(Piece::Node(id))]),
+            _ => tasks.extend([PrettyTask::Indent(level), PrettyTask::OneLine(PrintItem::Node(id))]),
         }
     }
 
     /// Appends a parenthesised list, starting each expression on a new line.
-    fn push_arguments<'a>(&self, args: impl Iterator<Item = &'a ExprId>, level: usize, tasks: &mut Vec<Task>) {
+    fn push_arguments<'a>(&self, args: impl Iterator<Item = &'a ExprId>, level: usize, tasks: &mut Vec<PrettyTask>) {
         for (at, arg) in args.enumerate() {
-            tasks.push(Task::OneLine(Piece::Fixed(if at == 0 { "(\n" } else { ",\n" })));
-            tasks.push(Task::Pretty(*arg, level + 1));
+            tasks.push(PrettyTask::OneLine(PrintItem::Fixed(if at == 0 { "(\n" } else { ",\n" })));
+            tasks.push(PrettyTask::Pretty(*arg, level + 1));
         }
-        tasks.extend([Task::OneLine(Piece::Fixed("\n")), Task::Indent(level), Task::OneLine(Piece::Fixed(")"))]);
+        tasks.extend([
+            PrettyTask::OneLine(PrintItem::Fixed("\n")),
+            PrettyTask::Indent(level),
+            PrettyTask::OneLine(PrintItem::Fixed(")")),
+        ]);
     }
 
     fn one_line_lengths(&self) -> Vec<usize> {
         let mut lengths = vec![0; self.nodes.len()];
         for at in 0..self.nodes.len() {
-            lengths[at] = pieces(self, ExprId(at as u32))
+            lengths[at] = print_items(self, ExprId(at as u32))
                 .iter()
                 .map(|piece| match piece {
-                    Piece::Text(text) => text.len(),
-                    Piece::Fixed(text) => text.len(),
-                    Piece::Node(child) => lengths[child.0 as usize],
+                    PrintItem::Text(text) => text.len(),
+                    PrintItem::Fixed(text) => text.len(),
+                    PrintItem::Node(child) => lengths[child.0 as usize],
                 })
                 .sum();
         }

@@ -17,23 +17,23 @@ use crate::model::time::format_duration_ms;
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
 /// A part of a printed expression.
-pub(super) enum Piece {
+pub(super) enum PrintItem {
     Text(String),
     Fixed(&'static str),
     Node(ExprId),
 }
 
-pub(super) type Pieces = SmallVec<[Piece; 6]>;
+pub(super) type PrintItems = SmallVec<[PrintItem; 6]>;
 
 impl fmt::Display for Ast {
     /// Prints the query on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut stack = vec![Piece::Node(self.root)];
+        let mut stack = vec![PrintItem::Node(self.root)];
         while let Some(piece) = stack.pop() {
             match piece {
-                Piece::Text(text) => f.write_str(&text)?,
-                Piece::Fixed(text) => f.write_str(text)?,
-                Piece::Node(id) => stack.extend(pieces(self, id).into_iter().rev()),
+                PrintItem::Text(text) => f.write_str(&text)?,
+                PrintItem::Fixed(text) => f.write_str(text)?,
+                PrintItem::Node(id) => stack.extend(print_items(self, id).into_iter().rev()),
             }
         }
         Ok(())
@@ -41,59 +41,59 @@ impl fmt::Display for Ast {
 }
 
 /// A node's own text, interleaved with its children.
-pub(super) fn pieces(ast: &Ast, id: ExprId) -> Pieces {
-    let mut out = Pieces::new();
+pub(super) fn print_items(ast: &Ast, id: ExprId) -> PrintItems {
+    let mut out = PrintItems::new();
     match ast.expr(id) {
-        Expr::Number { .. } | Expr::Duration(_) => out.push(Piece::Text(duration_text(ast, id))),
-        Expr::String(bytes) => out.push(Piece::Text(quote_bytes(bytes))),
+        Expr::Number { .. } | Expr::Duration(_) => out.push(PrintItem::Text(duration_text(ast, id))),
+        Expr::String(bytes) => out.push(PrintItem::Text(quote_bytes(bytes))),
         Expr::Vector(selector) => {
             let extended = extended_text(selector);
             let (at, offset) = (at_text(&selector.shift), offset_text(ast, &selector.shift));
-            out.push(Piece::Text(selector_text(selector) + &at + extended + &offset));
+            out.push(PrintItem::Text(selector_text(selector) + &at + extended + &offset));
         }
         Expr::Matrix(matrix) => {
             if let Some(selector) = ast.selector(matrix.vector) {
                 let range = range_text(ast, matrix.range_ms, matrix.range_expr);
                 let extended = extended_text(selector);
                 let (at, offset) = (at_text(&selector.shift), offset_text(ast, &selector.shift));
-                out.push(Piece::Text(format!("{}[{range}]{extended}{at}{offset}", selector_text(selector))));
+                out.push(PrintItem::Text(format!("{}[{range}]{extended}{at}{offset}", selector_text(selector))));
             }
         }
         Expr::Subquery(subquery) => {
-            out.push(Piece::Node(subquery.expr));
-            out.push(Piece::Text(subquery_suffix(ast, subquery)));
+            out.push(PrintItem::Node(subquery.expr));
+            out.push(PrintItem::Text(subquery_suffix(ast, subquery)));
         }
         Expr::Unary { negative, expr } => {
-            out.push(Piece::Fixed(if *negative { "-" } else { "+" }));
-            out.push(Piece::Node(*expr));
+            out.push(PrintItem::Fixed(if *negative { "-" } else { "+" }));
+            out.push(PrintItem::Node(*expr));
         }
         Expr::Binary(binary) => {
-            out.push(Piece::Node(binary.lhs));
-            out.push(Piece::Text(format!(" {} ", binary_text(binary))));
-            out.push(Piece::Node(binary.rhs));
+            out.push(PrintItem::Node(binary.lhs));
+            out.push(PrintItem::Text(format!(" {} ", binary_text(binary))));
+            out.push(PrintItem::Node(binary.rhs));
         }
         Expr::Aggregate(aggregate) => {
-            out.push(Piece::Text(aggregate_text(aggregate) + "("));
+            out.push(PrintItem::Text(aggregate_text(aggregate) + "("));
             if let Some(param) = aggregate.param {
-                out.push(Piece::Node(param));
-                out.push(Piece::Fixed(", "));
+                out.push(PrintItem::Node(param));
+                out.push(PrintItem::Fixed(", "));
             }
-            out.push(Piece::Node(aggregate.expr));
-            out.push(Piece::Fixed(")"));
+            out.push(PrintItem::Node(aggregate.expr));
+            out.push(PrintItem::Fixed(")"));
         }
         Expr::Call(call) => {
-            out.push(Piece::Fixed(call.function.name));
-            out.push(Piece::Fixed("("));
+            out.push(PrintItem::Fixed(call.function.name));
+            out.push(PrintItem::Fixed("("));
             for (at, arg) in call.args.iter().enumerate() {
                 if at > 0 {
-                    out.push(Piece::Fixed(", "));
+                    out.push(PrintItem::Fixed(", "));
                 }
-                out.push(Piece::Node(*arg));
+                out.push(PrintItem::Node(*arg));
             }
-            out.push(Piece::Fixed(")"));
+            out.push(PrintItem::Fixed(")"));
         }
         Expr::Paren(inner) => {
-            out.extend([Piece::Fixed("("), Piece::Node(*inner), Piece::Fixed(")")]);
+            out.extend([PrintItem::Fixed("("), PrintItem::Node(*inner), PrintItem::Fixed(")")]);
         }
     }
     out

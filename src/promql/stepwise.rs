@@ -24,7 +24,7 @@ pub enum Entangled {
     /// The query depends on its time range: `@`, `start()`, `end()`, `range()`, `step()`.
     Range,
     /// Names are dropped from series of several metrics, and collisions are checked across the entire range.
-    Names,
+    MetricNameCount,
     /// The result depends on series order, which depends on the series present in the range.
     Order,
     /// A parameter can vary by step and is validated across all steps.
@@ -39,7 +39,7 @@ pub enum Entangled {
 
 /// How many distinct metric names a vector may contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Names {
+enum MetricNameCount {
     None,
     One,
     Many,
@@ -47,31 +47,35 @@ enum Names {
 
 /// Statically inferred properties of a vector.
 #[derive(Debug, Clone, Copy)]
-struct Facts {
-    names: Names,
+struct VectorProperties {
+    names: MetricNameCount,
     /// The relative order of two series does not depend on any other series.
     ordered: bool,
     /// The vector's native histograms may carry reset hints.
     hints: bool,
 }
 
-impl Facts {
-    const PLAIN: Self = Self { names: Names::None, ordered: true, hints: false };
+impl VectorProperties {
+    const PLAIN: Self = Self { names: MetricNameCount::None, ordered: true, hints: false };
 
     /// The properties after an operation that drops the metric name.
     fn nameless(self) -> Result<Self, Entangled> {
-        if self.names == Names::Many { Err(Entangled::Names) } else { Ok(Self { names: Names::None, ..self }) }
+        if self.names == MetricNameCount::Many {
+            Err(Entangled::MetricNameCount)
+        } else {
+            Ok(Self { names: MetricNameCount::None, ..self })
+        }
     }
 
     /// The properties after regrouping, which loses the order and yields `names`.
-    fn grouped(self, names: Names) -> Self {
+    fn grouped(self, names: MetricNameCount) -> Self {
         Self { names, ordered: false, ..self }
     }
 }
 
 /// The timing with which an expression is evaluated.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct StepContext {
     /// Interval between the expression's steps, in milliseconds.
     step: i64,
     /// How far its evaluation time can lie after the query's step, in milliseconds.
@@ -86,53 +90,53 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, Entangle
     if ast.nodes.iter().any(|node| on_range(&node.expr)) {
         return Err(Entangled::Range);
     }
-    let (places, reach) = places(ast, step, options)?;
+    let (contexts, reach) = contexts(ast, step, options)?;
     // Operands precede their consumers.
-    let mut facts: Vec<Facts> = Vec::with_capacity(ast.nodes.len());
-    for (at, place) in places.iter().enumerate() {
-        facts.push(match place {
-            Some(place) => Known { ast, facts: &facts }.of(ExprId(at as u32), *place)?,
-            None => Facts::PLAIN,
+    let mut properties: Vec<VectorProperties> = Vec::with_capacity(ast.nodes.len());
+    for (at, context) in contexts.iter().enumerate() {
+        properties.push(match context {
+            Some(context) => PropertyInference { ast, properties: &properties }.of(ExprId(at as u32), *context)?,
+            None => VectorProperties::PLAIN,
         });
     }
     reach.ok_or(Entangled::Constant)
 }
 
 /// Returns each expression's context (`None` if it is not an operand), and the reach if the query has a selector.
-fn places(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<Place>>, Option<i64>), Entangled> {
-    let mut places: Vec<Option<Place>> = vec![None; ast.nodes.len()];
+fn contexts(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<StepContext>>, Option<i64>), Entangled> {
+    let mut contexts: Vec<Option<StepContext>> = vec![None; ast.nodes.len()];
     let mut reach = None;
-    places[ast.root.0 as usize] = Some(Place { step, ahead: 0, in_subquery: false });
+    contexts[ast.root.0 as usize] = Some(StepContext { step, ahead: 0, in_subquery: false });
     for at in (0..ast.nodes.len()).rev() {
-        let Some(place) = places[at] else { continue };
-        let mut below = place;
+        let Some(context) = contexts[at] else { continue };
+        let mut below = context;
         match ast.expr(ExprId(at as u32)) {
             Expr::Vector(vs) => {
                 if vs.shift.at.is_some() {
                     return Err(Entangled::Range);
                 }
                 let after = if vs.smoothed { options.lookback } else { 0 };
-                let ahead = ahead_of(place.ahead, vs.shift.offset_ms).saturating_add(after);
+                let ahead = ahead_of(context.ahead, vs.shift.offset_ms).saturating_add(after);
                 reach = reach.max(Some(ahead));
             }
             Expr::Subquery(sub) => {
                 if sub.shift.at.is_some() {
                     return Err(Entangled::Range);
                 }
-                if place.step > sub.range_ms {
+                if context.step > sub.range_ms {
                     return Err(Entangled::Gaps);
                 }
-                let ahead = ahead_of(place.ahead, sub.shift.offset_ms);
+                let ahead = ahead_of(context.ahead, sub.shift.offset_ms);
                 let step = if sub.step_ms > 0 { sub.step_ms } else { options.subquery_step };
-                below = Place { step, ahead, in_subquery: true };
+                below = StepContext { step, ahead, in_subquery: true };
             }
             _ => {}
         }
         for child in ast.children(ExprId(at as u32)) {
-            places[child.0 as usize] = Some(below);
+            contexts[child.0 as usize] = Some(below);
         }
     }
-    Ok((places, reach))
+    Ok((contexts, reach))
 }
 
 /// Accumulates negative (future) offsets. Positive offsets do not cancel them.
@@ -141,25 +145,25 @@ fn ahead_of(ahead: i64, offset: i64) -> i64 {
 }
 
 /// Infers an expression's properties from those of its operands.
-struct Known<'a> {
+struct PropertyInference<'a> {
     ast: &'a Ast,
-    facts: &'a [Facts],
+    properties: &'a [VectorProperties],
 }
 
-impl Known<'_> {
-    fn get(&self, id: ExprId) -> Facts {
-        self.facts[id.0 as usize]
+impl PropertyInference<'_> {
+    fn get(&self, id: ExprId) -> VectorProperties {
+        self.properties[id.0 as usize]
     }
 
-    fn of(&self, id: ExprId, place: Place) -> Result<Facts, Entangled> {
+    fn of(&self, id: ExprId, context: StepContext) -> Result<VectorProperties, Entangled> {
         match self.ast.expr(id) {
-            Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Ok(Facts::PLAIN),
+            Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Ok(VectorProperties::PLAIN),
             Expr::Vector(vs) => {
                 let named = |m: &crate::model::Matcher| {
                     *m.name == *METRIC_NAME && m.op == MatchOp::Equal && !m.value.is_empty()
                 };
-                let names = if vs.matchers.iter().any(named) { Names::One } else { Names::Many };
-                Ok(Facts { names, ordered: true, hints: true })
+                let names = if vs.matchers.iter().any(named) { MetricNameCount::One } else { MetricNameCount::Many };
+                Ok(VectorProperties { names, ordered: true, hints: true })
             }
             Expr::Matrix(ms) => Ok(self.get(ms.vector)),
             Expr::Subquery(sub) => Ok(self.get(sub.expr)),
@@ -167,42 +171,43 @@ impl Known<'_> {
             Expr::Unary { expr, .. } => self.get(*expr).nameless(),
             Expr::Binary(binary) => self.binary(binary),
             Expr::Aggregate(aggregate) => self.aggregate(aggregate),
-            Expr::Call(call) => self.call(call, place),
+            Expr::Call(call) => self.call(call, context),
         }
     }
 
-    fn binary(&self, b: &Binary) -> Result<Facts, Entangled> {
+    fn binary(&self, b: &Binary) -> Result<VectorProperties, Entangled> {
         let is_vector = |id: ExprId| self.ast.value_type(id) == ValueType::Vector;
         let (l, r) = (self.get(b.lhs), self.get(b.rhs));
         let renamed = changes_meaning(b.op) || b.return_bool;
         match (is_vector(b.lhs), is_vector(b.rhs)) {
-            (false, false) => Ok(Facts::PLAIN),
+            (false, false) => Ok(VectorProperties::PLAIN),
             (true, false) if renamed => l.nameless(),
             (true, false) => Ok(l),
             (false, true) if renamed => r.nameless(),
             (false, true) => Ok(r),
             (true, true) => {
                 let included = b.matching.as_ref().is_some_and(|m| m.include.iter().any(|name| is_reserved(name)));
-                let nameless = l.names == Names::None && r.names == Names::None;
-                let names = if (renamed || nameless) && !included { Names::None } else { Names::Many };
-                Ok(Facts { hints: l.hints || r.hints, ..l }.grouped(names))
+                let nameless = l.names == MetricNameCount::None && r.names == MetricNameCount::None;
+                let names =
+                    if (renamed || nameless) && !included { MetricNameCount::None } else { MetricNameCount::Many };
+                Ok(VectorProperties { hints: l.hints || r.hints, ..l }.grouped(names))
             }
         }
     }
 
-    fn aggregate(&self, a: &Aggregate) -> Result<Facts, Entangled> {
+    fn aggregate(&self, a: &Aggregate) -> Result<VectorProperties, Entangled> {
         use AggregateOp as A;
         let input = self.get(a.expr);
-        let judged = matches!(a.op, A::Topk | A::Bottomk | A::Limitk | A::LimitRatio | A::Quantile);
-        if judged && !a.param.is_some_and(|param| self.is_literal(param)) {
+        let validates_param = matches!(a.op, A::Topk | A::Bottomk | A::Limitk | A::LimitRatio | A::Quantile);
+        if validates_param && !a.param.is_some_and(|param| self.is_literal(param)) {
             return Err(Entangled::Parameter);
         }
-        let kept = !a.without && a.grouping.iter().any(|name| is_reserved(name));
-        let groups = if kept { Names::Many } else { Names::None };
+        let keeps_name = !a.without && a.grouping.iter().any(|name| is_reserved(name));
+        let groups = if keeps_name { MetricNameCount::Many } else { MetricNameCount::None };
         match a.op {
             A::Limitk | A::Stddev | A::Stdvar if !input.ordered => Err(Entangled::Order),
             A::Topk | A::Bottomk | A::Limitk | A::LimitRatio => Ok(input.grouped(input.names)),
-            A::CountValues => Ok(input.grouped(Names::Many)),
+            A::CountValues => Ok(input.grouped(MetricNameCount::Many)),
             _ => Ok(input.grouped(groups)),
         }
     }
@@ -215,32 +220,34 @@ impl Known<'_> {
         }
     }
 
-    fn call(&self, call: &Call, place: Place) -> Result<Facts, Entangled> {
+    fn call(&self, call: &Call, context: StepContext) -> Result<VectorProperties, Entangled> {
         use FunctionName as F;
         let is_series = |id: &ExprId| matches!(self.ast.value_type(*id), ValueType::Vector | ValueType::Matrix);
         let Some(arg) = call.args.iter().copied().find(is_series) else {
             return match call.function.id {
                 F::Start | F::End | F::Range | F::Step => Err(Entangled::Range),
-                _ => Ok(Facts::PLAIN),
+                _ => Ok(VectorProperties::PLAIN),
             };
         };
         let input = self.get(arg);
         match call.function.id {
-            F::Info => Err(Entangled::Names),
-            F::Scalar | F::Absent | F::AbsentOverTime => Ok(Facts::PLAIN),
+            F::Info => Err(Entangled::MetricNameCount),
+            F::Scalar | F::Absent | F::AbsentOverTime => Ok(VectorProperties::PLAIN),
             F::LastOverTime | F::FirstOverTime => Ok(input),
-            F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => Facts { hints: false, ..input }.nameless(),
+            F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => {
+                VectorProperties { hints: false, ..input }.nameless()
+            }
             // In a subquery, these warn unless there is only one inner step, which depends on the range.
-            F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if place.in_subquery => Err(Entangled::Range),
+            F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if context.in_subquery => Err(Entangled::Range),
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc => Ok(input.grouped(input.names)),
             F::LabelReplace | F::LabelJoin => {
                 let target = call.args.get(1).map(|id| self.ast.expr(self.ast.unwrap_parens(*id)));
                 let reserved = |text: &[u8]| std::str::from_utf8(text).is_ok_and(is_reserved);
                 let renames = !matches!(target, Some(Expr::String(text)) if !reserved(text));
-                Ok(input.grouped(if renames { Names::Many } else { input.names }))
+                Ok(input.grouped(if renames { MetricNameCount::Many } else { input.names }))
             }
             F::HistogramQuantile | F::HistogramQuantiles | F::HistogramFraction => {
-                Ok(Facts { hints: false, ..input }.grouped(Names::None))
+                Ok(VectorProperties { hints: false, ..input }.grouped(MetricNameCount::None))
             }
             F::HistogramCount | F::HistogramSum | F::HistogramAvg => {
                 let direct = matches!(self.ast.expr(self.ast.unwrap_parens(arg)), Expr::Vector(_));
@@ -290,9 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn what_depends_on_other_steps_is_named() {
+    fn entangled_queries_report_the_reason() {
         use Entangled as E;
-        for (query, why) in [
+        for (query, reason) in [
             ("m @ 5", E::Range),
             ("sum(rate(m[5m] @ end()))", E::Range),
             ("max_over_time(m[1h:5m] @ start())", E::Range),
@@ -300,13 +307,13 @@ mod tests {
             ("rate(m[step()])", E::Range),
             ("m offset (range() / 2)", E::Range),
             ("max_over_time(sort(m)[1h:5m])", E::Range),
-            ("rate({job=\"a\"}[5m])", E::Names),
-            ("rate({__name__=~\"a|b\"}[5m])", E::Names),
-            ("-{job=\"a\"}", E::Names),
-            ("-(a or b)", E::Names),
-            ("abs(label_replace(m, \"__name__\", \"x\", \"\", \"\"))", E::Names),
-            ("abs(sum by (__name__) (m))", E::Names),
-            ("info(m)", E::Names),
+            ("rate({job=\"a\"}[5m])", E::MetricNameCount),
+            ("rate({__name__=~\"a|b\"}[5m])", E::MetricNameCount),
+            ("-{job=\"a\"}", E::MetricNameCount),
+            ("-(a or b)", E::MetricNameCount),
+            ("abs(label_replace(m, \"__name__\", \"x\", \"\", \"\"))", E::MetricNameCount),
+            ("abs(sum by (__name__) (m))", E::MetricNameCount),
+            ("info(m)", E::MetricNameCount),
             ("limitk(5, sum by (a) (m))", E::Order),
             ("stddev(a or b)", E::Order),
             ("topk(scalar(n), m)", E::Parameter),
@@ -319,12 +326,12 @@ mod tests {
             ("time() + 1", E::Constant),
             ("vector(time())", E::Constant),
         ] {
-            assert_eq!(of(query), Err(why), "{query}");
+            assert_eq!(of(query), Err(reason), "{query}");
         }
     }
 
     #[test]
-    fn what_looks_ahead_adds_up() {
+    fn negative_offsets_and_smoothing_add_up_in_the_reach() {
         assert_eq!(of("m offset -5m"), Ok(300_000));
         assert_eq!(of("rate(m[5m] offset -1m) + n offset -2m"), Ok(120_000));
         assert_eq!(of("max_over_time((m offset -1m)[1h:1m] offset -2m)"), Ok(180_000));

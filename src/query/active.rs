@@ -82,7 +82,7 @@ impl QueryKind {
 
 /// Description of a query or look-up to run.
 #[derive(Debug, Clone)]
-pub struct Job {
+pub struct QueryJob {
     pub tenant: TenantId,
     pub kind: QueryKind,
     /// The query as the client wrote it.
@@ -93,7 +93,7 @@ pub struct Job {
 
 /// Resources a query has used so far.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Spent {
+pub struct QueryCost {
     /// Time spent waiting for a permit.
     pub queue: Duration,
     /// Time spent planning and fetching samples.
@@ -111,9 +111,9 @@ pub struct Spent {
 
 /// A query that is queued, running or sending its response.
 #[derive(Debug)]
-pub struct Active {
+pub struct ActiveQuery {
     pub id: QueryId,
-    pub job: Job,
+    pub job: QueryJob,
     /// Arrival time in Unix milliseconds.
     pub since_ms: i64,
     /// Arrival time on the monotonic clock.
@@ -121,7 +121,7 @@ pub struct Active {
     pub budget: Arc<QueryBudget>,
     /// Statistics of the query's bucket reads.
     pub fetched: Arc<FetchStats>,
-    pub spent: Mutex<Spent>,
+    pub cost: Mutex<QueryCost>,
     /// Cancels the evaluation thread.
     pub(super) cancel: CancelToken,
     /// Wakes the tasks that wait for the query.
@@ -129,7 +129,7 @@ pub struct Active {
     list: Arc<ActiveQueries>,
 }
 
-impl Active {
+impl ActiveQuery {
     pub fn cancel(&self) {
         self.cancel.cancel();
         self.stop.cancel();
@@ -146,12 +146,12 @@ impl Active {
     }
 
     /// Updates the recorded cost.
-    pub(super) fn spend(&self, change: impl FnOnce(&mut Spent)) {
-        change(&mut self.spent.lock());
+    pub(super) fn record_cost(&self, change: impl FnOnce(&mut QueryCost)) {
+        change(&mut self.cost.lock());
     }
 }
 
-impl Drop for Active {
+impl Drop for ActiveQuery {
     fn drop(&mut self) {
         self.list.queries.lock().remove(&self.id);
     }
@@ -160,7 +160,7 @@ impl Drop for Active {
 #[derive(Debug)]
 pub struct ActiveQueries {
     next: AtomicU64,
-    queries: Mutex<BTreeMap<QueryId, Weak<Active>>>,
+    queries: Mutex<BTreeMap<QueryId, Weak<ActiveQuery>>>,
 }
 
 impl ActiveQueries {
@@ -173,20 +173,20 @@ impl ActiveQueries {
     /// Registers a query. It stays listed until the last clone of the returned handle is dropped.
     pub(super) fn begin(
         self: &Arc<Self>,
-        job: Job,
+        job: QueryJob,
         (since_ms, since): (i64, Duration),
         budget: impl FnOnce(CancelToken) -> QueryBudget,
-    ) -> Arc<Active> {
+    ) -> Arc<ActiveQuery> {
         let id = QueryId(self.next.fetch_add(1, Ordering::Relaxed));
         let cancel = CancelToken::default();
-        let active = Arc::new(Active {
+        let active = Arc::new(ActiveQuery {
             id,
             job,
             since_ms,
             since,
             budget: Arc::new(budget(cancel.clone())),
             fetched: Arc::default(),
-            spent: Mutex::default(),
+            cost: Mutex::default(),
             cancel,
             stop: CancellationToken::new(),
             list: Arc::clone(self),
@@ -196,14 +196,14 @@ impl ActiveQueries {
     }
 
     /// Lists queries oldest first, optionally for one tenant only.
-    pub fn list(&self, tenant: Option<&TenantId>) -> Vec<Arc<Active>> {
+    pub fn list(&self, tenant: Option<&TenantId>) -> Vec<Arc<ActiveQuery>> {
         // Upgrade under the lock but drop outside it: dropping the last handle takes the lock.
         let all: Vec<_> = self.queries.lock().values().filter_map(Weak::upgrade).collect();
         all.into_iter().filter(|a| tenant.is_none_or(|t| a.job.tenant == *t)).collect()
     }
 
     /// Finds a query by id, optionally for one tenant only.
-    pub fn find(&self, id: QueryId, tenant: Option<&TenantId>) -> Option<Arc<Active>> {
+    pub fn find(&self, id: QueryId, tenant: Option<&TenantId>) -> Option<Arc<ActiveQuery>> {
         let found = self.queries.lock().get(&id).and_then(Weak::upgrade)?;
         tenant.is_none_or(|t| found.job.tenant == *t).then_some(found)
     }
@@ -214,14 +214,14 @@ mod tests {
     use super::*;
     use crate::query::budget::NodeBudget;
 
-    fn begin(list: &Arc<ActiveQueries>, tenant: &str) -> Arc<Active> {
+    fn begin(list: &Arc<ActiveQueries>, tenant: &str) -> Arc<ActiveQuery> {
         let tenant = TenantId::new(tenant).unwrap();
-        let job = Job { tenant, kind: QueryKind::Instant, text: "up".into(), times: None };
+        let job = QueryJob { tenant, kind: QueryKind::Instant, text: "up".into(), times: None };
         list.begin(job, (7, Duration::ZERO), |cancel| QueryBudget::new(NodeBudget::new(100), 100, cancel))
     }
 
     #[test]
-    fn a_query_is_listed_as_long_as_somebody_holds_it() {
+    fn a_query_is_listed_until_its_handle_is_dropped() {
         let list = ActiveQueries::new(1_700_000_000_000);
         let (one, two) = (begin(&list, "a"), begin(&list, "b"));
         assert!(one.id < two.id && QueryId::parse(&one.id.to_string()) == Some(one.id));

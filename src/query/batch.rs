@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::active::{Active, Job, QueryKind};
-use super::frontend::{Evaluator, Lap, Queries, QueryError};
-use super::leaf::Leaf;
+use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::frontend::{Queries, QueryError, QueryEvaluator, StageTimer};
+use super::leaf::Querier;
 use crate::model::TenantId;
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
@@ -33,10 +33,10 @@ pub struct QueryBatch {
 }
 
 /// A query's value or error message, and its duration.
-pub type Timed = (Result<QueryValue, String>, Duration);
+pub type TimedResult = (Result<QueryValue, String>, Duration);
 
 /// Returns the result of a batched query, or `None` if running it alone might give a different one.
-pub fn settled(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
+pub fn definitive_result(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
     match result {
         Ok(value) => Some(Ok(value)),
         Err(e @ QueryError::Eval(EvalError::Query(_) | EvalError::Duration(_))) => Some(Err(e.to_string())),
@@ -46,25 +46,26 @@ pub fn settled(result: Result<QueryValue, QueryError>) -> Option<Result<QueryVal
 
 impl Queries {
     /// Evaluates the queries in order. `None` marks a query that must be retried alone.
-    pub async fn run_batch(&self, batch: QueryBatch) -> Vec<Option<Timed>> {
+    pub async fn run_batch(&self, batch: QueryBatch) -> Vec<Option<TimedResult>> {
         let QueryBatch { tenant, sources, at, queries } = batch;
         let (count, times) = (queries.len(), Times::Instant(at));
         let text = queries.iter().map(|query| &*query.text).collect::<Vec<_>>().join("\n");
         let (engine, language, metrics) = (self.engine(None, false), self.parse_options(), self.metrics.clone());
         let clock = Arc::clone(&self.clock);
-        let work = move |leaf: &Arc<Leaf>, active: &Arc<Active>, runtime: &Handle| {
+        let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let Some(first) = queries.first().cloned() else { return Ok::<_, QueryError>(Vec::new()) };
-            let (source, lap) = (leaf.source(active).of_tenants(&sources).shared(), Lap::new(&clock));
-            let mut evaluator = Evaluator { engine, language, ast: first, source, active, runtime, metrics, lap };
+            let (source, timer) = (querier.source(active).of_tenants(&sources).shared(), StageTimer::new(&clock));
+            let mut evaluator =
+                QueryEvaluator { engine, language, ast: first, source, active, runtime, metrics, timer };
             let answer = |query: &Arc<Ast>| {
                 let began = clock.monotonic();
                 evaluator.ast = Arc::clone(query);
-                let answer = settled(evaluator.run(times).map(|result| result.value));
+                let answer = definitive_result(evaluator.run(times).map(|result| result.value));
                 answer.map(|answer| (answer, clock.monotonic().saturating_sub(began)))
             };
             Ok(queries.iter().map(answer).collect())
         };
-        let job = Job { tenant, kind: QueryKind::Instant, text, times: Some(times) };
+        let job = QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) };
         match self.job(job, None, work).await {
             Ok(done) => done.value,
             Err(e) => {
@@ -80,10 +81,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_that_of_the_query_unless_others_may_have_caused_it() {
-        let settled = |e| settled(Err(QueryError::Eval(e)));
-        assert_eq!(settled(EvalError::query("many-to-many")), Some(Err("many-to-many".to_owned())));
-        assert_eq!(settled(EvalError::TimedOut), None);
-        assert_eq!(settled(EvalError::TooManySamples), None);
+    fn only_errors_of_the_query_itself_are_definitive() {
+        let definitive_result = |e| definitive_result(Err(QueryError::Eval(e)));
+        assert_eq!(definitive_result(EvalError::query("many-to-many")), Some(Err("many-to-many".to_owned())));
+        assert_eq!(definitive_result(EvalError::TimedOut), None);
+        assert_eq!(definitive_result(EvalError::TooManySamples), None);
     }
 }

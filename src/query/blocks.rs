@@ -16,48 +16,48 @@ use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::leaf::storage;
+use super::leaf::storage_error;
 use crate::block::{BlockReader, FileRef};
 use crate::error::{self, Error};
 use crate::store::catalog::snapshot::Block;
 
 /// Limits concurrent opens, whose memory is not accounted for until they finish.
-const OPENINGS: usize = 16;
+const MAX_CONCURRENT_OPENS: usize = 16;
 
-type Opening = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
+type OpenFuture = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
 
 /// Readers by the key of the block's first file (block names repeat between tenants).
-pub struct Blocks {
+pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
     open: Cache<Path, Arc<BlockReader>>,
     /// Opens that are in flight.
-    opening: Mutex<HashMap<Path, WeakShared<Opening>>>,
-    places: Arc<Semaphore>,
+    opening: Mutex<HashMap<Path, WeakShared<OpenFuture>>>,
+    permits: Arc<Semaphore>,
 }
 
-impl Blocks {
+impl BlockReaders {
     /// Creates a cache of about `capacity_bytes` over `store`.
     pub fn new(store: Arc<dyn ObjectStore>, capacity_bytes: usize) -> Self {
         let open = CacheBuilder::new(capacity_bytes)
             .with_name("open_blocks")
             .with_weighter(|path: &Path, reader: &Arc<BlockReader>| path.as_ref().len() + reader.heap_bytes())
             .build();
-        Self { store, open, opening: Mutex::default(), places: Arc::new(Semaphore::new(OPENINGS)) }
+        Self { store, open, opening: Mutex::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
     }
 
     /// Returns a block's reader, opening the block if it is not cached.
     pub async fn open(&self, block: &Block) -> Result<Arc<BlockReader>, Error> {
-        let corrupt = |what: String| Error::new(error::Kind::Corrupt, format!("open block {}: {what}", block.name));
+        let corrupt = |reason: String| Error::new(error::Kind::Corrupt, format!("open block {}: {reason}", block.name));
         let key = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
         if let Some(entry) = self.open.get(key) {
             return Ok(Arc::clone(entry.value()));
         }
-        let files = block.file_refs().map_err(storage)?;
+        let files = block.file_refs().map_err(storage_error)?;
         self.opening(key, files).await
     }
 
     /// Joins the open in flight or starts one. It is cancelled when its last waiter is dropped.
-    fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<Opening> {
+    fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<OpenFuture> {
         let mut all = self.opening.lock();
         if let Some(opening) = all.get(key).and_then(WeakShared::upgrade) {
             return opening;
@@ -69,16 +69,16 @@ impl Blocks {
         opening
     }
 
-    fn read(&self, key: Path, files: Vec<FileRef>) -> Opening {
-        let (store, open, places) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.places));
+    fn read(&self, key: Path, files: Vec<FileRef>) -> OpenFuture {
+        let (store, open, permits) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.permits));
         async move {
             let stopping = |_| Error::new(error::Kind::Unavailable, "node is stopping");
-            let _place = places.acquire_owned().await.map_err(stopping)?;
+            let _permit = permits.acquire_owned().await.map_err(stopping)?;
             // Another open may have finished since the cache miss.
             if let Some(entry) = open.get(&key) {
                 return Ok(Arc::clone(entry.value()));
             }
-            let reader = Arc::new(BlockReader::open(store, files).await.map_err(storage)?);
+            let reader = Arc::new(BlockReader::open(store, files).await.map_err(storage_error)?);
             open.insert(key, Arc::clone(&reader));
             Ok(reader)
         }
@@ -97,18 +97,18 @@ mod tests {
     use crate::model::{BlockName, Epoch, ShardId, TimeRange};
     use crate::store::catalog::actions::BlockTags;
     use crate::store::catalog::snapshot::BlockFile;
-    use crate::store::faulty::{Fault, Faulty};
+    use crate::store::faulty::{Fault, FaultyStore};
 
     #[tokio::test]
-    async fn a_block_is_opened_once_for_all_who_wait_and_anew_if_that_failed() {
+    async fn concurrent_opens_are_shared_and_failures_are_not_cached() {
         let reads = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&reads);
         let refuse = move |_, _: &Path| {
             count.fetch_add(1, Ordering::Relaxed);
-            Fault::Before
+            Fault::Reject
         };
-        let bucket = Faulty::far_away(Arc::new(InMemory::new()), refuse, || Duration::from_millis(1));
-        let blocks = Blocks::new(Arc::clone(bucket.store()), 1 << 20);
+        let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), refuse, || Duration::from_millis(1));
+        let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
         let tags = BlockTags {
             range: TimeRange::all(),
             shard: None,

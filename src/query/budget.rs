@@ -31,25 +31,25 @@ impl NodeBudget {
 
 /// Tenant limits on the data a query may read.
 #[derive(Debug, Clone, Copy)]
-pub struct Scope {
+pub struct QueryScope {
     /// Samples before this time are hidden from the query.
     pub oldest_ms: i64,
-    pub most_series: u64,
+    pub max_series: u64,
 }
 
-impl Default for Scope {
+impl Default for QueryScope {
     fn default() -> Self {
-        Self { oldest_ms: i64::MIN, most_series: u64::MAX }
+        Self { oldest_ms: i64::MIN, max_series: u64::MAX }
     }
 }
 
-impl Scope {
+impl QueryScope {
     /// Derives the scope from `limits` at `now_ms`.
     pub fn of(limits: &Limits, now_ms: i64) -> Self {
         let lookback = limits.max_query_lookback.as_millis() as i64;
         let oldest_ms = if lookback == 0 { i64::MIN } else { now_ms.saturating_sub(lookback) };
-        let most_series = Some(limits.max_fetched_series_per_query).filter(|most| *most > 0).unwrap_or(u64::MAX);
-        Self { oldest_ms, most_series }
+        let max_series = Some(limits.max_fetched_series_per_query).filter(|max| *max > 0).unwrap_or(u64::MAX);
+        Self { oldest_ms, max_series }
     }
 }
 
@@ -57,7 +57,7 @@ impl Scope {
 #[derive(Debug)]
 pub struct QueryBudget {
     node: Arc<NodeBudget>,
-    scope: Scope,
+    scope: QueryScope,
     held: AtomicU64,
     peak: AtomicU64,
     limit: u64,
@@ -67,11 +67,11 @@ pub struct QueryBudget {
 impl QueryBudget {
     /// Creates a budget of `limit` bytes within the node's. Charges fail once `cancel` fires.
     pub fn new(node: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
-        Self { node, scope: Scope::default(), held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
+        Self { node, scope: QueryScope::default(), held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
     }
 
     /// Restricts the query to `scope`.
-    pub fn within(mut self, scope: Scope) -> Self {
+    pub fn within(mut self, scope: QueryScope) -> Self {
         self.scope = scope;
         self
     }
@@ -84,12 +84,12 @@ impl QueryBudget {
 
     /// Fails if `series` exceeds the query's series limit.
     pub fn check_series(&self, series: u64) -> Result<(), Error> {
-        let most = self.scope.most_series;
-        if series <= most {
+        let max = self.scope.max_series;
+        if series <= max {
             return Ok(());
         }
-        let what = format!("query reads more than {most} series (limits.max_fetched_series_per_query)");
-        Err(Error::new(Kind::Limited, what))
+        let message = format!("query reads more than {max} series (limits.max_fetched_series_per_query)");
+        Err(Error::new(Kind::Limited, message))
     }
 
     /// Charges `bytes` until they are released or the query ends.
@@ -116,7 +116,7 @@ impl QueryBudget {
 
     /// Runs `work` with a callback that charges bytes before they are allocated, and releases them afterwards. Fails if
     /// a charge was rejected.
-    pub fn lend<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
+    pub fn with_temporary_charge<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
         let (lent, refused) = (Cell::new(0), Cell::new(None));
         let outcome = work(&|bytes| match self.charge(bytes as u64) {
             Ok(()) => {
@@ -135,7 +135,7 @@ impl QueryBudget {
     fn add(&self, bytes: u64) -> Result<(), Error> {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let all = self.node.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let what = if held > self.limit {
+        let message = if held > self.limit {
             format!("query holds {held} bytes, query.max_bytes is {}", self.limit)
         } else if all > self.node.limit {
             let limit = self.node.limit;
@@ -145,11 +145,11 @@ impl QueryBudget {
             return Ok(());
         };
         self.release(bytes);
-        Err(Error::new(Kind::Limited, what))
+        Err(Error::new(Kind::Limited, message))
     }
 
     /// Sets the charge to `bytes`, typically the size of the result once reading is over.
-    pub fn settle(&self, bytes: u64) {
+    pub fn set_held(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         // Add first: the total may briefly be too high, but never wraps.
         self.node.held.fetch_add(bytes, Ordering::Relaxed);
@@ -163,7 +163,7 @@ impl QueryBudget {
     }
 
     /// Bytes remaining under the query's own limit.
-    pub fn left(&self) -> u64 {
+    pub fn remaining(&self) -> u64 {
         self.limit.saturating_sub(self.held())
     }
 
@@ -174,41 +174,41 @@ impl QueryBudget {
 }
 
 /// Increment in which [`BatchedCharge`] charges the budget.
-const STEP_BYTES: u64 = 256 << 10;
+const CHARGE_INCREMENT_BYTES: u64 = 256 << 10;
 
 /// Batches many small charges to avoid updating the shared counters for each. The surplus is released on drop.
 #[derive(Debug)]
-pub struct Steps<'a> {
+pub struct BatchedCharge<'a> {
     budget: &'a QueryBudget,
     /// Bytes charged but not yet used.
-    ahead: u64,
+    surplus: u64,
 }
 
-impl<'a> Steps<'a> {
+impl<'a> BatchedCharge<'a> {
     pub fn new(budget: &'a QueryBudget) -> Self {
-        Self { budget, ahead: 0 }
+        Self { budget, surplus: 0 }
     }
 
     /// Batched form of [`QueryBudget::charge`].
     pub fn charge(&mut self, bytes: u64) -> Result<(), Error> {
         self.budget.check()?;
-        if bytes > self.ahead {
-            let missing = bytes - self.ahead;
-            let step = missing.next_multiple_of(STEP_BYTES);
+        if bytes > self.surplus {
+            let missing = bytes - self.surplus;
+            let step = missing.next_multiple_of(CHARGE_INCREMENT_BYTES);
             // Near the limit the missing bytes may fit although a full increment does not.
-            self.ahead += match self.budget.add(step) {
+            self.surplus += match self.budget.add(step) {
                 Ok(()) => step,
                 Err(_) => self.budget.add(missing).map(|()| missing)?,
             };
         }
-        self.ahead -= bytes;
+        self.surplus -= bytes;
         Ok(())
     }
 }
 
-impl Drop for Steps<'_> {
+impl Drop for BatchedCharge<'_> {
     fn drop(&mut self) {
-        self.budget.release(self.ahead);
+        self.budget.release(self.surplus);
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_over_either_bound_fails_and_its_bytes_come_back() {
+    fn a_query_over_either_limit_fails_and_releases_its_bytes() {
         let node = NodeBudget::new(100);
         let one = budget(&node, 60);
         one.charge(60).unwrap();
@@ -250,11 +250,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_holds_less_than_what_it_was_made_of() {
+    fn set_held_releases_all_but_the_result() {
         let node = NodeBudget::new(100);
         let one = budget(&node, 60);
         one.charge(60).unwrap();
-        one.settle(5);
+        one.set_held(5);
         assert_eq!((one.held(), one.peak(), node.held.load(Ordering::Relaxed)), (5, 60, 5));
         budget(&node, 95).charge(95).unwrap();
         drop(one);
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_and_what_was_fetched_are_bounded_together() {
+    fn columns_and_fetched_data_share_one_limit() {
         let node = NodeBudget::new(1 << 30);
         let one = Arc::new(budget(&node, 10 << 20));
         one.charge(6 << 20).unwrap();
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_of_one_query_are_missing_for_another() {
+    fn columns_count_against_the_node_budget() {
         let node = NodeBudget::new(4 << 20);
         let [one, two] = [0; 2].map(|_| Arc::new(budget(&node, 3 << 20)));
         let columns = |of: &Arc<QueryBudget>| Budget::new(Limits::default(), &CancelToken::default(), Some(of.clone()));
@@ -290,24 +290,24 @@ mod tests {
     }
 
     #[test]
-    fn small_things_are_charged_in_steps_and_to_the_byte_in_the_end() {
+    fn batched_charges_are_exact_after_drop() {
         let node = NodeBudget::new(1 << 30);
         let one = budget(&node, 1 << 20);
-        let mut steps = Steps::new(&one);
-        (0..100).for_each(|_| steps.charge(10_000).unwrap());
+        let mut charges = BatchedCharge::new(&one);
+        (0..100).for_each(|_| charges.charge(10_000).unwrap());
         assert!(one.held() >= 1_000_000);
-        assert!(steps.charge(50_000).unwrap_err().message.contains("query.max_bytes"));
-        drop(steps);
+        assert!(charges.charge(50_000).unwrap_err().message.contains("query.max_bytes"));
+        drop(charges);
         assert_eq!(one.held(), 1_000_000);
     }
 
     #[test]
-    fn what_is_lent_comes_back_and_a_refusal_is_the_outcome() {
+    fn temporary_charges_are_released_and_rejections_returned() {
         let node = NodeBudget::new(100);
         let one = budget(&node, 60);
-        let lent = one.lend(|admit| (admit(40), one.held(), admit(20), one.held()));
+        let lent = one.with_temporary_charge(|admit| (admit(40), one.held(), admit(20), one.held()));
         assert_eq!((lent.unwrap(), one.held()), ((true, 40, true, 60), 0));
-        let refused = one.lend(|admit| assert!(admit(40) && !admit(40))).unwrap_err();
+        let refused = one.with_temporary_charge(|admit| assert!(admit(40) && !admit(40))).unwrap_err();
         assert!(refused.message.contains("query.max_bytes is 60"), "{refused}");
         assert_eq!(one.held(), 0);
     }

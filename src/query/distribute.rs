@@ -17,13 +17,13 @@ use futures::future::join_all;
 use futures::stream::BoxStream;
 
 use super::budget::QueryBudget;
-use super::frontend::Evaluator;
-use super::heads::Here;
-use super::leaf::{InParts, Leaf};
+use super::frontend::QueryEvaluator;
+use super::heads::LocalShards;
+use super::leaf::{Querier, RestrictedSource};
 use super::metrics::Distribution;
 use super::partitions::{Partitions, only_map};
-use super::pieces::unsqueeze;
-use super::remote::{Held, PATIENCE, Refused, next, nodes_of};
+use super::pieces::decompress;
+use super::remote::{ChargeGuard, MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::model::{NodeId, ShardId};
@@ -36,12 +36,12 @@ use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
 
 /// Sends an `Evaluate` request to a node.
-pub type AskEvaluate =
+pub type EvaluateRpc =
     Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
 
 /// Requests the fragments of one query from other nodes.
-struct Asked<'a> {
-    ask: &'a AskEvaluate,
+struct FragmentClient<'a> {
+    call: &'a EvaluateRpc,
     /// Template; the shard list is filled in per node.
     request: EvaluateRequest,
     shapes: Vec<Shape>,
@@ -49,42 +49,47 @@ struct Asked<'a> {
     budget: &'a QueryBudget,
 }
 
-impl Evaluator<'_> {
+impl QueryEvaluator<'_> {
     /// Evaluates a plan with pushdown for shards that have no local replica. Returns `None` if pushdown does not apply
     /// or fails.
-    pub(super) fn in_parts(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
-        let ask = self.source.leaf.evaluate.clone()?;
+    pub(super) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
+        let call = self.source.querier.evaluate.clone()?;
         // Remote nodes evaluate a shard completely or not at all.
-        let is_whole = self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
-        let fragments = if is_whole { Vec::new() } else { plan.fragments() };
+        let is_local_only =
+            self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
+        let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
         if fragments.is_empty() {
             return None;
         }
-        let here = self.runtime.block_on(self.source.here());
-        let (map, missing) = self.source.leaf.missing(here)?;
-        let here = here.restricted(Partitions::of(map, |shard| !missing.contains(&shard)))?;
+        let local = self.runtime.block_on(self.source.local());
+        let (map, missing) = self.source.querier.missing(local)?;
+        let local = local.restricted(Partitions::of(map, |shard| !missing.contains(&shard)))?;
         let budget = &self.active.budget;
         let held = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let asked = Asked {
-            ask: &ask,
+        let client = FragmentClient {
+            call: &call,
             request: self.request(plan, &fragments, map),
             shapes: shapes(plan, &fragments),
             map,
             budget,
         };
-        let source = InParts { source: &self.source, here, requests };
+        let source = RestrictedSource { source: &self.source, local, requests };
         let fetched = async {
             let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
         };
         let needed: Vec<_> = missing.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
-        let others = self.source.leaf.remote.unless_lost(&needed, self.source.leaf.ask_others(&asked, missing));
+        let others = self
+            .source
+            .querier
+            .remote
+            .unless_quorum_lost(&needed, self.source.querier.fetch_partials(&client, missing));
         let both = async { futures::try_join!(fetched, others) };
-        let result = self.runtime.block_on(both).and_then(|(fetched, answers)| {
-            self.active.spend(|s| s.prepare += self.lap.next());
+        let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
+            self.active.record_cost(|s| s.prepare += self.timer.next());
             let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
-            let parts = (fetched, by_node(&fragments, answers));
+            let parts = (fetched, by_fragment(&fragments, responses));
             let result = self.engine.evaluate_with(plan, parts, times, cancel, Some(meter));
             result.map_err(|e| Error::new(e.kind(), e.to_string()))
         });
@@ -96,7 +101,7 @@ impl Evaluator<'_> {
             Err(e) => {
                 tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
                 self.metrics.distributed(Distribution::Whole);
-                budget.settle(held);
+                budget.set_held(held);
                 None
             }
         }
@@ -138,40 +143,45 @@ pub(super) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
 }
 
 /// Regroups responses by fragment. Each response holds all fragments in order.
-fn by_node(fragments: &[Fragment], answers: Vec<Vec<Partial>>) -> Partials {
+fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials {
     let mut all: Partials = fragments.iter().map(|f| (f.node, Vec::new())).collect();
-    for answer in answers {
-        for (fragment, partial) in fragments.iter().zip(answer) {
+    for response in responses {
+        for (fragment, partial) in fragments.iter().zip(response) {
             all.entry(fragment.node).or_default().push(partial);
         }
     }
     all
 }
 
-impl Leaf {
+impl Querier {
     /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
     /// live.
-    fn missing(&self, here: &Here) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
+    fn missing(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
         let map = only_map(&self.meta.current())?;
-        let missing: BTreeSet<ShardId> = map.ids().filter(|s| !here.has(meta::shard_group(map.epoch, *s))).collect();
+        let missing: BTreeSet<ShardId> = map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
         (!missing.is_empty()).then_some((map, missing))
     }
 
     /// Fetches partial results for the `missing` shards, retrying on other nodes after a failure.
-    async fn ask_others(&self, asked: &Asked<'_>, mut missing: BTreeSet<ShardId>) -> Result<Vec<Vec<Partial>>, Error> {
-        let (mut answers, mut failed) = (Vec::new(), BTreeSet::new());
+    async fn fetch_partials(
+        &self,
+        client: &FragmentClient<'_>,
+        mut missing: BTreeSet<ShardId>,
+    ) -> Result<Vec<Vec<Partial>>, Error> {
+        let (mut responses, mut failed) = (Vec::new(), BTreeSet::new());
         while !missing.is_empty() {
-            let shared = share(&self.meta.current(), asked.map, &missing, &failed, &self.remote.avoided())?;
-            let asking =
-                shared.into_iter().map(|(node, shards)| async move { (asked.ask(node, &shards).await, node, shards) });
-            for (answer, node, shards) in join_all(asking).await {
-                match answer {
-                    Ok(answer) => {
+            let assigned = assign_shards(&self.meta.current(), client.map, &missing, &failed, &self.remote.avoided())?;
+            let calls = assigned
+                .into_iter()
+                .map(|(node, shards)| async move { (client.call(node, &shards).await, node, shards) });
+            for (response, node, shards) in join_all(calls).await {
+                match response {
+                    Ok(response) => {
                         missing.retain(|shard| !shards.contains(shard));
-                        answers.push(answer);
+                        responses.push(response);
                     }
-                    Err(Refused::Everywhere(e)) => return Err(e),
-                    Err(Refused::Elsewhere(e)) => {
+                    Err(RemoteReadError::Fatal(e)) => return Err(e),
+                    Err(RemoteReadError::Retryable(e)) => {
                         tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");
                         failed.insert(node);
                         self.remote.avoid(node);
@@ -179,13 +189,13 @@ impl Leaf {
                 }
             }
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
 /// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. An avoided node gets only the
 /// shards that no other node has.
-fn share(
+fn assign_shards(
     state: &meta::State,
     map: meta::ShardMap,
     missing: &BTreeSet<ShardId>,
@@ -193,7 +203,7 @@ fn share(
     avoided: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<ShardId>>, Error> {
     let mut left = missing.clone();
-    let mut shared = BTreeMap::new();
+    let mut assigned = BTreeMap::new();
     while let Some(first) = left.first().copied() {
         let nodes_of = |shard: ShardId| {
             let nodes = nodes_of(state, meta::shard_group(map.epoch, shard), false).into_iter();
@@ -208,30 +218,31 @@ fn share(
         };
         let shards: Vec<ShardId> = has(node).collect();
         left.retain(|shard| !shards.contains(shard));
-        shared.insert(node, shards);
+        assigned.insert(node, shards);
     }
-    Ok(shared)
+    Ok(assigned)
 }
 
-impl Asked<'_> {
+impl FragmentClient<'_> {
     /// Fetches one node's partial results for `shards`.
-    async fn ask(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, Refused> {
+    async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
         let of = shards.iter().map(|shard| shard.0).collect();
-        let mut pieces = (self.ask)(node, EvaluateRequest { of, ..self.request.clone() });
-        let mut held = Held::new(self.budget);
+        let mut pieces = (self.call)(node, EvaluateRequest { of, ..self.request.clone() });
+        let mut held = ChargeGuard::new(self.budget);
         let mut reader = Reader::new(self.shapes.clone());
-        while let Some(piece) = next(&mut pieces, self.budget, PATIENCE[0]).await? {
-            let piece = piece.map_err(|e| Refused::Elsewhere(Error::new(e.kind(), e.to_string())))?;
+        while let Some(piece) = next(&mut pieces, self.budget, MAX_IDLE_POLLS[0]).await? {
+            let piece = piece.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
             if let Some(failure) = piece.failure {
-                return Err(refused(node, &failure));
+                return Err(classify_failure(node, &failure));
             }
             let bytes = piece.data.len() as u64 + u64::from(piece.raw_bytes);
-            held.charge(bytes).map_err(Refused::Everywhere)?;
-            let data = unsqueeze(&piece.data, piece.raw_bytes).map_err(|e| unreadable(node, &e))?;
-            reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(Refused::Everywhere)?;
+            held.charge(bytes).map_err(RemoteReadError::Fatal)?;
+            let data = decompress(&piece.data, piece.raw_bytes).map_err(|e| unreadable(node, &e))?;
+            reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
             held.release(bytes);
         }
-        let partials = reader.finish().map_err(|e| Refused::Elsewhere(Error::new(Kind::Unavailable, e.to_string())))?;
+        let partials =
+            reader.finish().map_err(|e| RemoteReadError::Retryable(Error::new(Kind::Unavailable, e.to_string())))?;
         self.check(&partials, shards).map_err(|e| unreadable(node, &e))?;
         held.keep();
         Ok(partials)
@@ -240,11 +251,11 @@ impl Asked<'_> {
     /// Checks that all cells belong to requested shards.
     fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
         for (partial, shape) in partials.iter().zip(&self.shapes) {
-            let asked = |partition: u32| match shape.op.depends_on_order() {
+            let is_requested = |partition: u32| match shape.op.depends_on_order() {
                 true => shards.contains(&ShardId(partition)),
                 false => partition == 0,
             };
-            if let Some(row) = partial.rows.iter().find(|row| !asked(row.partition)) {
+            if let Some(row) = partial.rows.iter().find(|row| !is_requested(row.partition)) {
                 return Err(format!("shard {} was not requested", row.partition));
             }
         }
@@ -252,19 +263,19 @@ impl Asked<'_> {
     }
 }
 
-fn unreadable(node: NodeId, e: &dyn std::fmt::Display) -> Refused {
-    Refused::Everywhere(Error::new(
+fn unreadable(node: NodeId, e: &dyn std::fmt::Display) -> RemoteReadError {
+    RemoteReadError::Fatal(Error::new(
         Kind::Corrupt,
         format!("node {node} sent a partial result that cannot be read: {e}"),
     ))
 }
 
 /// Classifies a failure by whether another node is worth trying.
-fn refused(node: NodeId, failure: &Failure) -> Refused {
+fn classify_failure(node: NodeId, failure: &Failure) -> RemoteReadError {
     let error = Error::new(Kind::Unavailable, format!("node {node}: {}", failure.message));
     match failure.kind() {
-        FailureKind::Unavailable | FailureKind::NotFound => Refused::Elsewhere(error),
-        _ => Refused::Everywhere(error),
+        FailureKind::Unavailable | FailureKind::NotFound => RemoteReadError::Retryable(error),
+        _ => RemoteReadError::Fatal(error),
     }
 }
 
@@ -286,11 +297,11 @@ mod tests {
         (state, map)
     }
 
-    fn shared(placed: &[&[u64]], missing: &[u32], failed: &[u64]) -> Result<Vec<(u64, Vec<u32>)>, String> {
-        shared_avoiding(&[], placed, missing, failed)
+    fn assigned(placed: &[&[u64]], missing: &[u32], failed: &[u64]) -> Result<Vec<(u64, Vec<u32>)>, String> {
+        assigned_avoiding(&[], placed, missing, failed)
     }
 
-    fn shared_avoiding(
+    fn assigned_avoiding(
         avoided: &[u64],
         placed: &[&[u64]],
         missing: &[u32],
@@ -299,15 +310,15 @@ mod tests {
         let (state, map) = state(placed);
         let missing = missing.iter().copied().map(ShardId).collect();
         let [failed, avoided] = [failed, avoided].map(|nodes| nodes.iter().copied().map(NodeId).collect());
-        let shared = share(&state, map, &missing, &failed, &avoided).map_err(|e| e.message)?;
-        Ok(shared.into_iter().map(|(node, shards)| (node.0, shards.iter().map(|s| s.0).collect())).collect())
+        let assigned = assign_shards(&state, map, &missing, &failed, &avoided).map_err(|e| e.message)?;
+        Ok(assigned.into_iter().map(|(node, shards)| (node.0, shards.iter().map(|s| s.0).collect())).collect())
     }
 
     #[test]
-    fn as_few_nodes_are_asked_as_have_all_shards_and_each_shard_once() {
+    fn shards_are_assigned_once_and_to_few_nodes() {
         let placed: [&[u64]; 4] = [&[1, 2], &[2, 3], &[3, 4], &[2, 4]];
-        assert_eq!(shared(&placed, &[0, 1, 3], &[]).unwrap(), [(2, vec![0, 1, 3])]);
-        let two = shared(&placed, &[0, 1, 2, 3], &[]).unwrap();
+        assert_eq!(assigned(&placed, &[0, 1, 3], &[]).unwrap(), [(2, vec![0, 1, 3])]);
+        let two = assigned(&placed, &[0, 1, 2, 3], &[]).unwrap();
         assert_eq!(two.len(), 2);
         let mut all: Vec<u32> = two.into_iter().flat_map(|(_, shards)| shards).collect();
         all.sort_unstable();
@@ -315,20 +326,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_failed_is_not_asked_again_and_a_shard_without_another_one_is_an_error() {
+    fn failed_nodes_are_skipped_until_a_shard_has_none_left() {
         let placed: [&[u64]; 2] = [&[1, 2], &[2, 3]];
-        assert_eq!(shared(&placed, &[0, 1], &[2]).unwrap(), [(1, vec![0]), (3, vec![1])]);
-        assert_eq!(shared(&placed, &[0, 1], &[2, 3]).unwrap_err(), "no node evaluates shard 1");
-        assert_eq!(shared(&[&[]], &[0], &[]).unwrap_err(), "no node evaluates shard 0");
+        assert_eq!(assigned(&placed, &[0, 1], &[2]).unwrap(), [(1, vec![0]), (3, vec![1])]);
+        assert_eq!(assigned(&placed, &[0, 1], &[2, 3]).unwrap_err(), "no node evaluates shard 1");
+        assert_eq!(assigned(&[&[]], &[0], &[]).unwrap_err(), "no node evaluates shard 0");
     }
 
     #[test]
-    fn a_node_to_be_avoided_is_asked_only_for_what_no_other_has() {
+    fn an_avoided_node_is_the_last_resort() {
         let placed: [&[u64]; 3] = [&[2], &[1, 2], &[2, 3]];
         assert_eq!(
-            shared_avoiding(&[2], &placed, &[0, 1, 2], &[]).unwrap(),
+            assigned_avoiding(&[2], &placed, &[0, 1, 2], &[]).unwrap(),
             [(1, vec![1]), (2, vec![0]), (3, vec![2])]
         );
-        assert_eq!(shared_avoiding(&[2], &placed, &[1], &[1]).unwrap(), [(2, vec![1])]);
+        assert_eq!(assigned_avoiding(&[2], &placed, &[1], &[1]).unwrap(), [(2, vec![1])]);
     }
 }

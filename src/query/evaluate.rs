@@ -16,13 +16,13 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::runtime::Handle;
 
-use super::active::{Active, Job, QueryKind};
-use super::distribute::{AskEvaluate, shapes};
-use super::frontend::{PLAN_BYTES, Queries, TREE_SHARE};
-use super::job::Done;
-use super::leaf::{InParts, Leaf};
+use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::distribute::{EvaluateRpc, shapes};
+use super::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
+use super::job::JobOutput;
+use super::leaf::{Querier, RestrictedSource};
 use super::partitions::{Partitions, only_map};
-use super::pieces::squeeze;
+use super::pieces::compress;
 use super::serve::failure_of;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::ShardMap;
@@ -36,15 +36,15 @@ use crate::promql::{ParseOptions, parse_within};
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest};
 
 /// Interval between empty messages while a fragment is being evaluated.
-const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Encoded partial results, which stay charged until they are sent.
-type Answer = Done<Vec<Vec<u8>>>;
+type EncodedPartials = JobOutput<Vec<Vec<u8>>>;
 
-enum Serving {
-    Working(BoxFuture<'static, Result<Answer, Error>>),
-    Sending(std::vec::IntoIter<Vec<u8>>, Arc<Active>),
-    Over,
+enum FragmentStreamState {
+    Working(BoxFuture<'static, Result<EncodedPartials, Error>>),
+    Sending(std::vec::IntoIter<Vec<u8>>, Arc<ActiveQuery>),
+    Finished,
 }
 
 impl Queries {
@@ -52,43 +52,44 @@ impl Queries {
     pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluatePiece> {
         let own = Arc::clone(self);
         let work = async move { own.partials(request).await }.boxed();
-        stream::unfold(Serving::Working(work), serve).boxed()
+        stream::unfold(FragmentStreamState::Working(work), serve).boxed()
     }
 
-    async fn partials(&self, request: EvaluateRequest) -> Result<Answer, Error> {
-        let asked = Asked::of(request, self.options.limits)?;
-        let engine = Engine::new(asked.options).with_helpers(Arc::clone(&self.helpers));
-        let (tenant, text, times) = (asked.tenant.clone(), asked.text.clone(), Some(Times::Range(asked.grid)));
-        let job = Job { tenant, kind: QueryKind::Fragment, text, times };
-        let work = move |leaf: &Arc<Leaf>, active: &Arc<Active>, runtime: &Handle| {
+    async fn partials(&self, request: EvaluateRequest) -> Result<EncodedPartials, Error> {
+        let requested = FragmentRequest::of(request, self.options.limits)?;
+        let engine = Engine::new(requested.options).with_helpers(Arc::clone(&self.helpers));
+        let (tenant, text, times) =
+            (requested.tenant.clone(), requested.text.clone(), Some(Times::Range(requested.grid)));
+        let job = QueryJob { tenant, kind: QueryKind::Fragment, text, times };
+        let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let before = active.budget.held();
-            let pieces = asked.pieces(&engine, leaf, active, runtime)?;
-            active.budget.settle(before + pieces.iter().map(|p| p.len() as u64).sum::<u64>());
+            let pieces = requested.pieces(&engine, querier, active, runtime)?;
+            active.budget.set_held(before + pieces.iter().map(|p| p.len() as u64).sum::<u64>());
             Ok(pieces)
         };
         self.job(job, None, work).await
     }
 }
 
-async fn serve(state: Serving) -> Option<(EvaluatePiece, Serving)> {
+async fn serve(state: FragmentStreamState) -> Option<(EvaluatePiece, FragmentStreamState)> {
     let (mut pieces, active) = match state {
-        Serving::Working(mut work) => match tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
-            Err(_) => return Some((EvaluatePiece::default(), Serving::Working(work))),
-            Ok(Ok(Done { value, active })) => (value.into_iter(), active),
+        FragmentStreamState::Working(mut work) => match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
+            Err(_) => return Some((EvaluatePiece::default(), FragmentStreamState::Working(work))),
+            Ok(Ok(JobOutput { value, active })) => (value.into_iter(), active),
             Ok(Err(e)) => {
                 let failure = Some(failure_of(&e));
-                return Some((EvaluatePiece { failure, ..EvaluatePiece::default() }, Serving::Over));
+                return Some((EvaluatePiece { failure, ..EvaluatePiece::default() }, FragmentStreamState::Finished));
             }
         },
-        Serving::Sending(pieces, active) => (pieces, active),
-        Serving::Over => return None,
+        FragmentStreamState::Sending(pieces, active) => (pieces, active),
+        FragmentStreamState::Finished => return None,
     };
-    let (data, raw_bytes) = squeeze(pieces.next()?);
-    Some((EvaluatePiece { data, raw_bytes, failure: None }, Serving::Sending(pieces, active)))
+    let (data, raw_bytes) = compress(pieces.next()?);
+    Some((EvaluatePiece { data, raw_bytes, failure: None }, FragmentStreamState::Sending(pieces, active)))
 }
 
 /// A validated `EvaluateRequest`.
-struct Asked {
+struct FragmentRequest {
     tenant: TenantId,
     text: String,
     grid: StepGrid,
@@ -99,18 +100,18 @@ struct Asked {
     of: Vec<u32>,
 }
 
-impl Asked {
+impl FragmentRequest {
     fn of(request: EvaluateRequest, own: Limits) -> Result<Self, Error> {
-        let invalid = |what: String| Error::new(Kind::Invalid, what);
+        let invalid = |message: String| Error::new(Kind::Invalid, message);
         if request.version != partial::VERSION {
-            let what = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
-            return Err(Error::new(Kind::Unavailable, what));
+            let message = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
+            return Err(Error::new(Kind::Unavailable, message));
         }
         let tenant = TenantId::new(&request.tenant).map_err(invalid)?;
         let EvaluateRequest { start, end, step, .. } = request;
         if step < 1 || end < start || request.lookback < 0 {
-            let what = format!("steps from {start} to {end} by {step}, lookback {}", request.lookback);
-            return Err(invalid(what));
+            let message = format!("steps from {start} to {end} by {step}, lookback {}", request.lookback);
+            return Err(invalid(message));
         }
         let language = ParseOptions {
             experimental_functions: request.experimental_functions,
@@ -118,10 +119,11 @@ impl Asked {
             fill_modifiers: request.fill_modifiers,
             long_patterns: true,
         };
-        let least = |asked: u64, own: usize| usize::try_from(asked).map_or(own, |asked| asked.min(own));
+        let capped =
+            |requested: u64, own: usize| usize::try_from(requested).map_or(own, |requested| requested.min(own));
         let limits = Limits {
-            max_samples: least(request.max_samples, own.max_samples),
-            max_bytes: least(request.max_bytes, own.max_bytes),
+            max_samples: capped(request.max_samples, own.max_samples),
+            max_bytes: capped(request.max_bytes, own.max_bytes),
         };
         let options = EngineOptions {
             lookback: request.lookback,
@@ -140,25 +142,26 @@ impl Asked {
     fn pieces(
         &self,
         engine: &Engine,
-        leaf: &Arc<Leaf>,
-        active: &Arc<Active>,
+        querier: &Arc<Querier>,
+        active: &Arc<ActiveQuery>,
         runtime: &Handle,
     ) -> Result<Vec<Vec<u8>>, Error> {
         let failed = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
-        let source = leaf.source(active);
-        let here = runtime.block_on(source.here());
+        let source = querier.source(active);
+        let local = runtime.block_on(source.local());
         let only = Partitions::of(self.map, |shard| self.of.contains(&shard.0));
-        let known = only_map(&leaf.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
+        let known =
+            only_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
         let absent = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
-        let here = here.restricted(only).filter(|_| known).ok_or_else(absent)?;
+        let local = local.restricted(only).filter(|_| known).ok_or_else(absent)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
-        let source = InParts { source: &source, here, requests };
+        let source = RestrictedSource { source: &source, local, requests };
         let wanted = |request| fragments.iter().any(|f| f.request == request);
         let fetched = runtime.block_on(engine.fetch_some(&source, &plan, wanted, &active.cancel)).map_err(failed)?;
         let meter = Some(Arc::clone(&active.budget) as _);
         let partials = engine.partials(&plan, &fragments, fetched, &active.cancel, meter).map_err(failed)?;
-        active.spend(|s| {
+        active.record_cost(|s| {
             s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
             s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
         });
@@ -170,12 +173,13 @@ impl Asked {
     }
 
     /// Plans the query and finds the requested fragments.
-    fn plan(&self, engine: &Engine, active: &Active) -> Result<(Plan, Vec<Fragment>), Error> {
+    fn plan(&self, engine: &Engine, active: &ActiveQuery) -> Result<(Plan, Vec<Fragment>), Error> {
         let invalid = |e: &dyn std::fmt::Display| Error::new(Kind::Invalid, e.to_string());
-        let most = self.options.limits.max_bytes / TREE_SHARE;
-        let read = active.budget.lend(|admit| parse_within(&self.text, self.language, most, admit));
+        let max_ast_bytes = self.options.limits.max_bytes / AST_BUDGET_DIVISOR;
+        let read =
+            active.budget.with_temporary_charge(|admit| parse_within(&self.text, self.language, max_ast_bytes, admit));
         let ast = read?.map_err(|e| invalid(&e))?;
-        active.budget.charge((ast.heap_bytes() + PLAN_BYTES * ast.nodes.len()) as u64)?;
+        active.budget.charge((ast.heap_bytes() + PLAN_BYTES_PER_NODE * ast.nodes.len()) as u64)?;
         let plan = engine.plan(&ast, Times::Range(self.grid)).map_err(|e| invalid(&e))?;
         let all = plan.fragments();
         let find = |node: &u32| all.iter().find(|f| f.node.0 == *node).copied();
@@ -186,7 +190,7 @@ impl Asked {
 }
 
 /// Returns an [`EvaluateRpc`] that uses the peer connections.
-pub fn evaluate_through(peers: Peers) -> AskEvaluate {
+pub fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
     Arc::new(move |node, request| {
         let client = peers.client(node);
         let pieces = async move {

@@ -6,8 +6,8 @@
 //! *Not here:* permission to read several tenants (`alerting::source`).
 
 use super::budget::QueryBudget;
-use super::heads::Here;
-use super::leaf::Leaf;
+use super::heads::LocalShards;
+use super::leaf::Querier;
 use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
@@ -15,11 +15,11 @@ use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
 /// A series' own [`TENANT_LABEL`] is renamed to this.
 const ORIGINAL_LABEL: &str = "original___tenant_id__";
 
-impl Leaf {
+impl Querier {
     /// Selects the matching series of several tenants.
-    pub(super) async fn select_of(
+    pub(super) async fn select_federated(
         &self,
-        here: &Here,
+        local: &LocalShards,
         tenants: &[TenantId],
         request: &SelectRequest,
         budget: &QueryBudget,
@@ -29,7 +29,7 @@ impl Leaf {
         let (request, mut all) = (SelectRequest { matchers, sight: request.sight }, SeriesSet::default());
         for tenant in tenants.iter().filter(|tenant| of_tenants.iter().all(|matcher| matcher.matches(tenant.as_str())))
         {
-            let found = self.select(here, tenant, &request, budget).await?;
+            let found = self.select(local, tenant, &request, budget).await?;
             all.series.extend(found.series.into_iter().map(|series| labelled(series, tenant)));
             all.warnings.extend(found.warnings);
         }

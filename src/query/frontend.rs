@@ -22,14 +22,14 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::active::{Active, ActiveQueries, Job, QueryKind};
-use super::budget::{NodeBudget, QueryBudget, Scope};
-use super::job::{Done, Interrupted};
-use super::leaf::{Leaf, TenantSource, unless_ended};
-use super::metrics::{Bypass, Metrics};
-use super::places::Places;
-use super::results_cache::extent::Raster;
-use super::results_cache::{Asked, Key, ResultsCache};
+use super::active::{ActiveQueries, ActiveQuery, QueryJob, QueryKind};
+use super::budget::{NodeBudget, QueryBudget, QueryScope};
+use super::job::{Interrupted, JobOutput};
+use super::leaf::{Querier, TenantSource, unless_cancelled};
+use super::metrics::{BypassReason, Metrics};
+use super::places::FairSemaphore;
+use super::results_cache::extent::StepAlignment;
+use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
@@ -47,17 +47,17 @@ use crate::promql::value_type::ValueType;
 use crate::promql::{ParseError, ParseOptions, parse_within};
 
 /// Maximum bytes and regular expressions of a query that is parsed before it has a permit.
-const AT_ONCE: (usize, usize) = (16 << 10, 8);
+const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
 
 /// Largest AST that is kept while a query waits for a permit.
-const WAITING_BYTES: usize = 1 << 20;
+const MAX_QUEUED_AST_BYTES: usize = 1 << 20;
 
 /// Parsing may use `query.max_bytes` divided by this.
-pub(super) const TREE_SHARE: usize = 2;
+pub(super) const AST_BUDGET_DIVISOR: usize = 2;
 
 /// Worst-case planning memory per AST node: a copy of it, plus a plan node in a `Vec` that may be reallocating.
-pub(super) const PLAN_BYTES: usize = size_of::<Node>() + 3 * size_of::<PlanNode>();
-use crate::store::counted::counting;
+pub(super) const PLAN_BYTES_PER_NODE: usize = size_of::<Node>() + 3 * size_of::<PlanNode>();
+use crate::store::counted::with_fetch_stats;
 
 #[derive(Debug, Clone, Copy)]
 pub struct QueryOptions {
@@ -107,10 +107,10 @@ impl QueryRequest {
 
 /// A query's result and cost. Its memory stays charged until this is dropped.
 #[derive(Debug)]
-pub struct Answered {
+pub struct QueryOutput {
     pub result: QueryResult,
     /// Holds the cost, and the query text that annotation positions refer to.
-    pub active: Arc<Active>,
+    pub active: Arc<ActiveQuery>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -128,11 +128,11 @@ pub enum QueryError {
 }
 
 impl From<Interrupted> for QueryError {
-    fn from(why: Interrupted) -> Self {
-        match why {
+    fn from(reason: Interrupted) -> Self {
+        match reason {
             Interrupted::TimedOut => EvalError::TimedOut.into(),
             Interrupted::Cancelled => EvalError::Cancelled.into(),
-            Interrupted::Crowded(e) => EvalError::Storage(e).into(),
+            Interrupted::QueueFull(e) => EvalError::Storage(e).into(),
             Interrupted::Lost => Self::Lost,
         }
     }
@@ -160,11 +160,11 @@ pub fn parse_options(features: Features) -> ParseOptions {
 
 /// Runs all queries and look-ups of a node.
 pub struct Queries {
-    pub leaf: Arc<Leaf>,
+    pub querier: Arc<Querier>,
     pub(super) options: QueryOptions,
-    pub(super) places: Arc<Places>,
+    pub(super) permits: Arc<FairSemaphore>,
     /// Separate permits for fragments of other nodes' queries.
-    pub(super) fragments: Arc<Places>,
+    pub(super) fragment_permits: Arc<FairSemaphore>,
     pub(super) node: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
     pub(super) active: Arc<ActiveQueries>,
@@ -175,13 +175,13 @@ pub struct Queries {
 }
 
 /// How long shutdown waits for cancelled queries, and how often it polls.
-const END: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Queries {
     /// Cancels all queries and waits for their threads, which would panic if they outlived the runtime.
-    pub async fn end(&self) {
-        let deadline = self.clock.monotonic() + END;
+    pub async fn shut_down(&self) {
+        let deadline = self.clock.monotonic() + SHUTDOWN_TIMEOUT;
         loop {
             let running = self.active.list(None);
             running.iter().for_each(|query| query.cancel());
@@ -189,26 +189,27 @@ impl Queries {
                 return;
             }
             drop(running);
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
     }
 
     /// `node` limits the total memory of all queries and of any other user of that budget.
     pub fn new(
-        leaf: Arc<Leaf>,
+        querier: Arc<Querier>,
         node: Arc<NodeBudget>,
         options: QueryOptions,
         clock: Arc<dyn Clock>,
         metrics: Metrics,
     ) -> Self {
         // The fragment queue is unbounded: the requesting nodes already limit their own concurrency.
-        let [places, fragments] = [options.queue, usize::MAX].map(|queue| Places::new(options.concurrency, queue));
+        let [permits, fragment_permits] =
+            [options.queue, usize::MAX].map(|queue| FairSemaphore::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
         let active = ActiveQueries::new(clock.now_ms());
-        let slow = SlowLog { config: leaf.config.clone() };
+        let slow = SlowLog { config: querier.config.clone() };
         let capacity = options.results_cache_bytes;
         let results = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
-        Self { leaf, options, places, fragments, node, helpers, active, clock, metrics, slow, results }
+        Self { querier, options, permits, fragment_permits, node, helpers, active, clock, metrics, slow, results }
     }
 
     pub fn active(&self) -> &ActiveQueries {
@@ -233,60 +234,66 @@ impl Queries {
     }
 
     /// Runs an instant or range query.
-    pub async fn run(&self, request: QueryRequest) -> Result<Answered, QueryError> {
+    pub async fn run(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
             request;
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
-        let (times, is_hidden) = self.permitted(&tenant, times).inspect_err(|_| self.metrics.refused(kind))?;
-        let (options, most) = (self.parse_options(), self.options.limits.max_bytes / TREE_SHARE);
-        let at_once = text.len() <= AT_ONCE.0 && text.matches('~').count() <= AT_ONCE.1;
-        let ast = at_once
-            .then(|| checked(&text, times, options, most, &|_| true).inspect_err(|_| self.metrics.refused(kind)));
+        let (times, is_hidden) = self.visible_times(&tenant, times).inspect_err(|_| self.metrics.refused(kind))?;
+        let (options, max_ast_bytes) = (self.parse_options(), self.options.limits.max_bytes / AST_BUDGET_DIVISOR);
+        let parse_eagerly = text.len() <= EAGER_PARSE_LIMITS.0 && text.matches('~').count() <= EAGER_PARSE_LIMITS.1;
+        let ast = parse_eagerly.then(|| {
+            parse_and_check(&text, times, options, max_ast_bytes, &|_| true).inspect_err(|_| self.metrics.refused(kind))
+        });
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
         let engine = self.engine(lookback_ms, count_samples);
-        let wishes = Wishes { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
+        let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
-        let asked = ast.as_ref().and_then(|ast| self.asked(&tenant, ast, &engine, times, wishes));
-        let through = self.results.clone().zip(asked);
+        let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
+        let cached = self.results.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
-        ast = ast.filter(|ast| ast.heap_bytes() <= WAITING_BYTES);
-        let job = Job { tenant, kind, text, times: Some(times) };
-        let lap = Lap::new(&self.clock);
+        ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES);
+        let job = QueryJob { tenant, kind, text, times: Some(times) };
+        let timer = StageTimer::new(&self.clock);
         let (metrics, now) = (self.metrics.clone(), self.clock.now_ms());
-        let work = move |leaf: &Arc<Leaf>, active: &Arc<Active>, runtime: &Handle| {
+        let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let budget = &active.budget;
             let ast = match ast.take() {
                 Some(ast) => ast,
                 None => {
-                    let read = budget.lend(|admit| checked(&active.job.text, times, options, most, admit));
+                    let read = budget.with_temporary_charge(|admit| {
+                        parse_and_check(&active.job.text, times, options, max_ast_bytes, admit)
+                    });
                     read.map_err(EvalError::Bytes)??
                 }
             };
             charge(budget, ast.heap_bytes())?;
-            let (ast, source) = (Arc::new(ast), leaf.source(active).of_tenants(&sources).partial(partial));
-            let mut evaluator = Evaluator { engine, language: options, ast, source, active, runtime, metrics, lap };
-            let result = match through {
-                Some((results, asked)) => {
-                    let settled = unless_ended(&active.stop, leaf.settled(&active.job.tenant, budget, now));
-                    let settled = counting(Arc::clone(&active.fetched), settled);
+            let (ast, source) = (Arc::new(ast), querier.source(active).of_tenants(&sources).partial(partial));
+            let mut evaluator =
+                QueryEvaluator { engine, language: options, ast, source, active, runtime, metrics, timer };
+            let result = match cached {
+                Some((results, cache_request)) => {
+                    let settled = unless_cancelled(&active.stop, querier.settled(&active.job.tenant, budget, now));
+                    let settled = with_fetch_stats(Arc::clone(&active.fetched), settled);
                     let settled = runtime.block_on(settled).map_err(EvalError::Storage)?;
-                    results.answer(&asked, settled, active, &mut |grid| evaluator.run(Times::Range(grid)))?
+                    results.get_or_evaluate(&cache_request, settled, active, &mut |grid| {
+                        evaluator.run(Times::Range(grid))
+                    })?
                 }
                 None => evaluator.run(times)?,
             };
-            budget.settle(result.value.bytes() as u64);
+            budget.set_held(result.value.bytes() as u64);
             Ok::<_, QueryError>(result)
         };
-        self.job(job, timeout, work).await.map(|Done { value: result, active }| Answered { result, active })
+        self.job(job, timeout, work).await.map(|JobOutput { value: result, active }| QueryOutput { result, active })
     }
 
     /// Drops the steps hidden by the tenant's limits. If all are hidden, returns them unchanged with `true`: the caller
     /// must bypass the results cache, which may still hold them.
-    fn permitted(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
+    fn visible_times(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
         let Times::Range(grid) = times else { return Ok((times, false)) };
-        let limits = self.leaf.config.limits_of(tenant);
-        let oldest = Scope::of(&limits, self.clock.now_ms()).oldest_ms;
+        let limits = self.querier.config.limits_of(tenant);
+        let oldest = QueryScope::of(&limits, self.clock.now_ms()).oldest_ms;
         let hidden = (0..grid.len()).take_while(|step| grid.at(*step) < oldest).count();
         if hidden == grid.len() {
             return Ok((times, true));
@@ -312,67 +319,79 @@ impl Queries {
     }
 
     /// Builds the results cache request; `None` if the cache is disabled or must be bypassed.
-    fn asked(&self, tenant: &TenantId, ast: &Ast, engine: &Engine, times: Times, wishes: Wishes) -> Option<Asked> {
+    fn cache_request(
+        &self,
+        tenant: &TenantId,
+        ast: &Ast,
+        engine: &Engine,
+        times: Times,
+        caching: CachingOptions,
+    ) -> Option<CacheRequest> {
         self.results.as_ref()?;
         let Times::Range(grid) = times else { return None };
         let reach = match () {
-            () if wishes.no_cache => Err(Bypass::Wanted),
-            () if wishes.count_samples => Err(Bypass::Counted),
-            () if grid.len() < 2 => Err(Bypass::OneStep),
-            () => engine.reach(ast, grid).map_err(Bypass::Entangled),
+            () if caching.no_cache => Err(BypassReason::Wanted),
+            () if caching.count_samples => Err(BypassReason::Counted),
+            () if grid.len() < 2 => Err(BypassReason::OneStep),
+            () => engine.reach(ast, grid).map_err(BypassReason::Entangled),
         };
-        let scope = Scope::of(&self.leaf.config.limits_of(tenant), self.clock.now_ms());
+        let scope = QueryScope::of(&self.querier.config.limits_of(tenant), self.clock.now_ms());
         let sees_all = |reach: &i64| grid.start.saturating_sub(*reach) > scope.oldest_ms || scope.oldest_ms == i64::MIN;
-        let reach = reach.and_then(|reach| if sees_all(&reach) { Ok(reach) } else { Err(Bypass::Hidden) });
-        let reach = reach.inspect_err(|why| self.metrics.bypassed(*why)).ok()?;
+        let reach = reach.and_then(|reach| if sees_all(&reach) { Ok(reach) } else { Err(BypassReason::Hidden) });
+        let reach = reach.inspect_err(|reason| self.metrics.bypassed(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
-        let key =
-            Key { tenant, query, raster: Raster::of(grid), lookback: wishes.lookback, most_series: scope.most_series };
-        Some(Asked { key, text: Arc::clone(&ast.text), grid, reach })
+        let key = ResultsKey {
+            tenant,
+            query,
+            alignment: StepAlignment::of(grid),
+            lookback: caching.lookback,
+            max_series: scope.max_series,
+        };
+        Some(CacheRequest { key, text: Arc::clone(&ast.text), grid, reach })
     }
 }
 
 /// Request options that affect caching.
 #[derive(Clone, Copy)]
-struct Wishes {
+struct CachingOptions {
     lookback: i64,
     count_samples: bool,
     no_cache: bool,
 }
 
 /// Evaluates a query, or several sub-ranges of it in sequence.
-pub(super) struct Evaluator<'a> {
+pub(super) struct QueryEvaluator<'a> {
     pub(super) engine: Engine,
     /// Options the query was parsed with.
     pub(super) language: ParseOptions,
     pub(super) ast: Arc<Ast>,
     pub(super) source: TenantSource,
-    pub(super) active: &'a Active,
+    pub(super) active: &'a ActiveQuery,
     pub(super) runtime: &'a Handle,
     pub(super) metrics: Metrics,
-    pub(super) lap: Lap,
+    pub(super) timer: StageTimer,
 }
 
-impl Evaluator<'_> {
+impl QueryEvaluator<'_> {
     pub(super) fn run(&mut self, times: Times) -> Result<QueryResult, QueryError> {
-        self.lap.next();
+        self.timer.next();
         let (engine, ast, cancel) = (&self.engine, &self.ast, &self.active.cancel);
         let budget = &self.active.budget;
         let planned = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
-        let plan = within(budget, PLAN_BYTES * planned, || Ok(engine.plan(ast, times)?))?;
+        let plan = with_charge(budget, PLAN_BYTES_PER_NODE * planned, || Ok(engine.plan(ast, times)?))?;
         charge(budget, plan.heap_bytes())?;
-        let result = match self.in_parts(&plan, times) {
+        let result = match self.evaluate_distributed(&plan, times) {
             Some(result) => result,
             None => {
                 let (engine, budget) = (&self.engine, Arc::clone(budget));
                 let fetched = self.runtime.block_on(engine.fetch(&self.source, &plan, cancel))?;
-                self.active.spend(|s| s.prepare += self.lap.next());
+                self.active.record_cost(|s| s.prepare += self.timer.next());
                 engine.evaluate(&plan, fetched, times, cancel, Some(budget as _))?
             }
         };
         budget.check_series(result.stats.series_read).map_err(EvalError::Storage)?;
-        self.active.spend(|s| {
-            s.evaluate += self.lap.next();
+        self.active.record_cost(|s| {
+            s.evaluate += self.timer.next();
             s.series += result.stats.series_read;
             s.samples += result.stats.samples_read;
         });
@@ -382,22 +401,22 @@ impl Evaluator<'_> {
 
 /// Fails if the range exceeds `max_total_query_length`.
 pub(super) fn check_length(limits: &config::Limits, start: i64, end: i64) -> Result<(), Error> {
-    let (length, most) = (end.saturating_sub(start), limits.max_total_query_length.as_millis() as i64);
-    if most == 0 || length <= most {
+    let (length, max_length) = (end.saturating_sub(start), limits.max_total_query_length.as_millis() as i64);
+    if max_length == 0 || length <= max_length {
         return Ok(());
     }
-    let (length, most) = (format_duration_ms(length), format_duration_ms(most));
-    Err(Error::new(Kind::Limited, format!("query spans {length}, limits.max_total_query_length is {most}")))
+    let (length, max_length) = (format_duration_ms(length), format_duration_ms(max_length));
+    Err(Error::new(Kind::Limited, format!("query spans {length}, limits.max_total_query_length is {max_length}")))
 }
 
-fn checked(
+fn parse_and_check(
     text: &str,
     times: Times,
     options: ParseOptions,
-    most_bytes: usize,
+    max_bytes: usize,
     admit: &dyn Fn(usize) -> bool,
 ) -> Result<Ast, QueryError> {
-    let ast = parse_within(text, options, most_bytes, admit)?;
+    let ast = parse_within(text, options, max_bytes, admit)?;
     check_type(&ast, times)?;
     Ok(ast)
 }
@@ -407,7 +426,7 @@ pub(super) fn charge(budget: &QueryBudget, bytes: usize) -> Result<(), QueryErro
 }
 
 /// Runs `work` with `bytes` charged for its duration.
-pub(super) fn within<T>(
+pub(super) fn with_charge<T>(
     budget: &QueryBudget,
     bytes: usize,
     work: impl FnOnce() -> Result<T, QueryError>,
@@ -419,9 +438,9 @@ pub(super) fn within<T>(
 }
 
 /// Times the stages of a query: a clock and the start of the current stage.
-pub(super) struct Lap(Arc<dyn Clock>, Duration);
+pub(super) struct StageTimer(Arc<dyn Clock>, Duration);
 
-impl Lap {
+impl StageTimer {
     pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
         Self(Arc::clone(clock), Duration::ZERO)
     }

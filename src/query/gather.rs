@@ -6,8 +6,8 @@
 
 use std::collections::HashMap;
 
-use super::leaf::storage;
-use super::merge::{IN_HEAD, Piece, Rank, merge};
+use super::leaf::storage_error;
+use super::merge::{CommitOrder, IN_HEAD, SampleRun, merge};
 use crate::block::{PackedSeries, order};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
@@ -17,60 +17,60 @@ use crate::promql::source::{SampleCursor, SelectedSeries};
 
 /// Worst-case overhead of a series with one run, excluding the run's data: an entry in each of two lists.
 pub const SERIES_BYTES: usize =
-    2 * (size_of::<(Labels, Vec<Piece>)>() + size_of::<SelectedSeries>()) + size_of::<Piece>();
+    2 * (size_of::<(Labels, Vec<SampleRun>)>() + size_of::<SelectedSeries>()) + size_of::<SampleRun>();
 
 /// Low bits of a batch number that identify the batch within its block.
 const BLOCK_SHIFT: u32 = 20;
 
 /// Accumulates series and their sample runs.
 #[derive(Default)]
-pub struct Gathered {
-    series: Vec<Found>,
+pub struct SeriesCollector {
+    series: Vec<CollectedSeries>,
     /// Epoch of the first head added.
     epoch: Option<u64>,
     /// Index into `series` by label set, built only once duplicates become possible.
-    places: Option<HashMap<Labels, usize>>,
+    index: Option<HashMap<Labels, usize>>,
     /// Number of blocks added.
     blocks: u32,
 }
 
-struct Found {
+struct CollectedSeries {
     labels: Labels,
-    pieces: Vec<Piece>,
+    runs: Vec<SampleRun>,
     /// Decode batch of the series in its first block.
     batch: u32,
 }
 
-impl Gathered {
+impl SeriesCollector {
     /// Adds the series of a shard's head. All heads must be added before any block.
     pub fn add_head(&mut self, epoch: u64, found: Vec<HeadSeries>) {
-        let pieces = found.into_iter().map(|one| {
+        let runs = found.into_iter().map(|one| {
             // Head samples were committed after all of the shard's samples in blocks.
             let (labels, rank, range) = (one.labels.clone(), (epoch, IN_HEAD), one.bounds());
-            (labels, Piece { rank, range, cursor: Box::new(FromHead(one.into_cursor())) })
+            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(one.into_cursor())) })
         });
-        if self.places.is_none() && *self.epoch.get_or_insert(epoch) == epoch {
+        if self.index.is_none() && *self.epoch.get_or_insert(epoch) == epoch {
             // No series is in two heads of an epoch.
-            self.series.extend(pieces.map(|(labels, piece)| Found { labels, pieces: vec![piece], batch: 0 }));
+            self.series.extend(runs.map(|(labels, piece)| CollectedSeries { labels, runs: vec![piece], batch: 0 }));
         } else {
-            pieces.for_each(|(labels, piece)| self.found(&labels).pieces.push(piece));
+            runs.for_each(|(labels, piece)| self.found(&labels).runs.push(piece));
         }
     }
 
     /// Returns the entry for `labels`, creating it if needed.
-    fn found(&mut self, labels: &Labels) -> &mut Found {
+    fn found(&mut self, labels: &Labels) -> &mut CollectedSeries {
         let series = &mut self.series;
-        let places = self
-            .places
+        let index = self
+            .index
             .get_or_insert_with(|| series.iter().enumerate().map(|(i, found)| (found.labels.clone(), i)).collect());
-        let place = *places.entry(labels.clone()).or_insert_with(|| {
-            series.push(Found { labels: labels.clone(), pieces: Vec::new(), batch: 0 });
+        let place = *index.entry(labels.clone()).or_insert_with(|| {
+            series.push(CollectedSeries { labels: labels.clone(), runs: Vec::new(), batch: 0 });
             series.len() - 1
         });
         &mut series[place]
     }
 
-    pub fn add_block(&mut self, rank: Rank, found: Vec<PackedSeries>) {
+    pub fn add_block(&mut self, rank: CommitOrder, found: Vec<PackedSeries>) {
         self.blocks += 1;
         let blocks = self.blocks;
         for one in found {
@@ -79,30 +79,30 @@ impl Gathered {
                 // Only identity matters. Batches of different blocks get different numbers until the counter wraps.
                 found.batch = (blocks << BLOCK_SHIFT).wrapping_add(one.batch() as u32).max(1);
             }
-            let piece = Piece { rank, range: one.span, cursor: Box::new(FromBlock(Some(one))) };
-            found.pieces.push(piece);
+            let piece = SampleRun { rank, range: one.span, cursor: Box::new(BlockSampleCursor(Some(one))) };
+            found.runs.push(piece);
         }
     }
 
     /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
-        let merged = |found: Found| SelectedSeries {
+        let merged = |found: CollectedSeries| SelectedSeries {
             partition: partition(&found.labels),
             labels: found.labels,
             place: 0,
             batch: found.batch,
-            cursor: merge(found.pieces),
+            cursor: merge(found.runs),
         };
         let mut series: Vec<SelectedSeries> = self.series.into_iter().map(merged).collect();
         series.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        number_places(&mut series);
+        assign_block_order(&mut series);
         series
     }
 }
 
 /// Numbers series in block order, even if no block is read: the last bit of a sum must not depend on flushes or on the
 /// length of the range.
-fn number_places(series: &mut [SelectedSeries]) {
+fn assign_block_order(series: &mut [SelectedSeries]) {
     let keys: Vec<order::Key<'_>> = series.iter().map(|s| order::Key::new(&s.labels)).collect();
     let mut by_place: Vec<u32> = (0..series.len() as u32).collect();
     // Label order leaves long sorted runs, which the stable sort exploits: half the time, 0.5 µs per series.
@@ -113,9 +113,9 @@ fn number_places(series: &mut [SelectedSeries]) {
 }
 
 /// Adapts a head cursor to the engine's error type.
-struct FromHead(ChunkCursor);
+struct HeadSampleCursor(ChunkCursor);
 
-impl SampleCursor for FromHead {
+impl SampleCursor for HeadSampleCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         self.0.next(out).map_err(|e| Error::new(e.kind(), e.to_string()))
     }
@@ -126,19 +126,19 @@ impl SampleCursor for FromHead {
 }
 
 /// A series' samples in one block, all decoded on the first read.
-struct FromBlock(Option<PackedSeries>);
+struct BlockSampleCursor(Option<PackedSeries>);
 
-impl SampleCursor for FromBlock {
+impl SampleCursor for BlockSampleCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         out.clear();
         if let Some(packed) = self.0.take() {
-            packed.append_to(out).map_err(storage)?;
+            packed.append_to(out).map_err(storage_error)?;
         }
         Ok(!out.is_empty())
     }
 
     fn read_into(&mut self, out: &mut Columns, _: &mut Columns) -> Result<(), Error> {
-        self.0.take().map_or(Ok(()), |packed| packed.append_to(out).map_err(storage))
+        self.0.take().map_or(Ok(()), |packed| packed.append_to(out).map_err(storage_error))
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {
@@ -165,8 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn a_series_in_the_heads_of_two_epochs_is_one() {
-        let mut gathered = Gathered::default();
+    fn a_series_in_two_epochs_is_merged() {
+        let mut gathered = SeriesCollector::default();
         gathered.add_head(1, head(&[("both", 1, 1.0), ("both", 3, 3.0), ("old", 1, 1.0)]));
         gathered.add_head(2, head(&[("both", 2, 2.0), ("both", 3, -3.0), ("new", 1, 1.0)]));
         let mut found = Vec::new();

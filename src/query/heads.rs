@@ -25,47 +25,47 @@ use futures::future::{OptionFuture, join_all};
 use parking_lot::{Mutex, RwLockReadGuard};
 
 use super::budget::QueryBudget;
-use super::leaf::{Leaf, storage};
+use super::leaf::{Querier, storage_error};
 use super::partitions::Partitions;
-use super::remote::Part;
+use super::remote::RemotePart;
 use crate::error::{Error, Kind};
-use crate::head::{Head, HeadReader, SharedHead, Want};
+use crate::head::{Head, HeadPartKind, HeadReader, SharedHead};
 use crate::ingest::ingester::Shard;
 use crate::ingest::shard::ShardState;
 use crate::meta::{self, shard_group, shard_of_group};
 use crate::model::{Matcher, TenantId, TimeRange};
-use crate::raft::{Group, GroupId, Standings};
+use crate::raft::{Group, GroupId, ReplicaStatuses};
 use crate::store::catalog::horizon::Horizon;
 use crate::store::catalog::snapshot::{Block, TableSnapshot};
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
-const META_PATIENCE: Duration = Duration::from_secs(5);
+const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resolution that queries read.
 const RAW: &str = "raw";
 
 /// A query's view of a tenant's table.
-enum Table {
+enum TableLookup {
     /// The tenant has no table.
     None,
     /// Only the horizon, which was sufficient.
-    Known(Horizon),
+    HorizonOnly(Horizon),
     /// The full catalog snapshot.
     Read(Arc<TableSnapshot>),
 }
 
 /// Describes the data to read from each head.
 #[derive(Clone, Copy)]
-pub(super) struct Ask<'a> {
+pub(super) struct HeadQuery<'a> {
     pub(super) tenant: &'a TenantId,
-    pub(super) want: Want<'a>,
+    pub(super) want: HeadPartKind<'a>,
     pub(super) matchers: &'a [Matcher],
     pub(super) range: TimeRange,
 }
 
-impl<'a> Ask<'a> {
+impl<'a> HeadQuery<'a> {
     /// Builds a query with no matchers and an unbounded range.
-    pub(super) fn all(tenant: &'a TenantId, want: Want<'a>) -> Self {
+    pub(super) fn all(tenant: &'a TenantId, want: HeadPartKind<'a>) -> Self {
         Self { tenant, want, matchers: &[], range: TimeRange::all() }
     }
 }
@@ -87,9 +87,9 @@ impl<T> HeadRead<T> {
 }
 
 /// Read lock on the state of a local shard.
-pub(super) struct Locked<'a>(pub(super) RwLockReadGuard<'a, ShardState>);
+pub(super) struct LockedShard<'a>(pub(super) RwLockReadGuard<'a, ShardState>);
 
-impl SharedHead for Locked<'_> {
+impl SharedHead for LockedShard<'_> {
     fn head(&self) -> &Head {
         &self.0.head
     }
@@ -100,7 +100,7 @@ impl SharedHead for Locked<'_> {
 }
 
 /// Replicas of this node that have applied everything acknowledged before the query began.
-pub(super) struct Here {
+pub(super) struct LocalShards {
     /// Sorted by group id.
     shards: Vec<Arc<Shard>>,
     /// Whether this node has applied everything meta committed before the query began.
@@ -108,14 +108,14 @@ pub(super) struct Here {
     /// Restricts the read to these partitions.
     pub(super) only: Option<Partitions>,
     /// Set if the client allows a partial response.
-    pub(super) gaps: Option<Arc<Gaps>>,
+    pub(super) gaps: Option<Arc<MissingData>>,
 }
 
 /// Warnings about the data missing from a partial response.
 #[derive(Default)]
-pub(super) struct Gaps(Mutex<BTreeSet<String>>);
+pub(super) struct MissingData(Mutex<BTreeSet<String>>);
 
-impl Here {
+impl LocalShards {
     /// Whether the group has a usable local replica.
     pub(super) fn has(&self, group: GroupId) -> bool {
         self.shards.binary_search_by_key(&group, |shard| shard.group.id()).is_ok()
@@ -131,12 +131,12 @@ impl Here {
     }
 
     /// Allows a partial response if `gaps` is set.
-    pub(super) fn with_gaps(self, gaps: Option<Arc<Gaps>>) -> Self {
+    pub(super) fn with_gaps(self, gaps: Option<Arc<MissingData>>) -> Self {
         Self { gaps, ..self }
     }
 
     /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
-    pub(super) fn does_without(&self, e: &Error) -> bool {
+    pub(super) fn skip_unavailable(&self, e: &Error) -> bool {
         let Some(gaps) = self.gaps.as_ref().filter(|_| e.kind == Kind::Unavailable) else { return false };
         gaps.0.lock().insert(format!("partial answer: {}", e.message));
         true
@@ -148,47 +148,47 @@ impl Here {
     }
 }
 
-impl Leaf {
+impl Querier {
     /// Waits until this node has applied all acknowledged writes and has the current shard map. A replica that cannot
     /// get a read index is treated as absent, so its shard is read from another node.
-    pub(super) async fn barrier(&self) -> Here {
+    pub(super) async fn barrier(&self) -> LocalShards {
         self.remote.while_watched(self.ready_shards()).await
     }
 
-    async fn ready_shards(&self) -> Here {
+    async fn ready_shards(&self) -> LocalShards {
         // Skip learners: the query would have to wait for them to catch up.
         let mut shards = Vec::clone(&self.shards.all());
         shards.retain(|shard| shard.group.votes());
         let recent = self.recent.as_ref();
-        let meta = recent.and_then(meta::Recent::group);
+        let meta = recent.and_then(meta::MetaBarrier::group);
         let groups: Vec<&Group> = shards.iter().map(|shard| &shard.group).chain(meta).collect();
-        let standings = Standings::ask(&groups).await;
+        let statuses = ReplicaStatuses::fetch(&groups).await;
         // Catch up with meta, or the shards of a newer epoch would be missed.
-        let current = OptionFuture::from(recent.map(|recent| recent.catch_up(&standings))).await;
+        let current = OptionFuture::from(recent.map(|recent| recent.catch_up(&statuses))).await;
         let state = self.meta.current();
         // Skip retired shards: their other replicas may be gone, and the read index would stall.
         shards.retain(|shard| !has_retired(&state, shard));
-        let standings = &standings;
+        let statuses = &statuses;
         let (mut ready, behind): (Vec<_>, Vec<_>) =
-            shards.into_iter().partition(|shard| shard.group.has_applied_all(standings));
+            shards.into_iter().partition(|shard| shard.group.has_applied_all(statuses));
         let caught_up = join_all(behind.into_iter().map(|shard| async move {
-            let index = async { shard.group.read_index_by(standings).await.map_err(storage) };
-            let found = self.remote.unless_lost(&[shard.group.id()], index).await;
+            let index = async { shard.group.read_index_by(statuses).await.map_err(storage_error) };
+            let found = self.remote.unless_quorum_lost(&[shard.group.id()], index).await;
             let absent =
                 |e| tracing::debug!(group = %shard.group.id(), error = %e, "no read index, trying other replicas");
             found.map_err(absent).is_ok().then_some(shard)
         }));
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
-        Here { shards: ready, current: current == Some(true), only: None, gaps: None }
+        LocalShards { shards: ready, current: current == Some(true), only: None, gaps: None }
     }
 
     /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
     /// filtered).
     pub(super) async fn read_heads<T>(
         &self,
-        here: &Here,
-        ask: Ask<'_>,
+        local: &LocalShards,
+        query: HeadQuery<'_>,
         budget: &QueryBudget,
         mut from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
     ) -> Result<Vec<HeadRead<T>>, Error> {
@@ -197,38 +197,39 @@ impl Leaf {
             // Every cluster has shards, so an empty result would be wrong.
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
-        let elsewhere = match here.only {
+        let remote_groups = match local.only {
             Some(_) => Vec::new(),
-            None => live_groups(&state).filter(|group| !here.has(*group)).collect(),
+            None => live_groups(&state).filter(|group| !local.has(*group)).collect(),
         };
-        let may_lack = |e: &Error| here.does_without(e);
-        let parts = match elsewhere.is_empty() {
+        let may_skip = |e: &Error| local.skip_unavailable(e);
+        let parts = match remote_groups.is_empty() {
             true => Vec::new(),
-            false => Box::pin(self.remote.parts(elsewhere, ask, budget, &self.meta, may_lack)).await?,
+            false => Box::pin(self.remote.parts(remote_groups, query, budget, &self.meta, may_skip)).await?,
         };
         let mut parts = parts.into_iter().peekable();
         // Each part's memory is released as soon as it has been visited.
-        let of_part = |part: Part<'_>, from_head: &mut dyn FnMut(&mut HeadReader<'_>, &[Matcher]) -> T| HeadRead {
-            group: part.group,
-            flushed: part.flushed,
-            table_version: part.table_version,
-            sealed: part.sealed,
-            found: from_head(&mut HeadReader::new(&mut &part.head, ask.tenant), &[]),
-        };
-        let mut found = Vec::with_capacity(here.shards.len() + parts.len());
-        for shard in &here.shards {
+        let of_part =
+            |part: RemotePart<'_>, from_head: &mut dyn FnMut(&mut HeadReader<'_>, &[Matcher]) -> T| HeadRead {
+                group: part.group,
+                flushed: part.flushed,
+                table_version: part.table_version,
+                sealed: part.sealed,
+                found: from_head(&mut HeadReader::new(&mut &part.head, query.tenant), &[]),
+            };
+        let mut found = Vec::with_capacity(local.shards.len() + parts.len());
+        for shard in &local.shards {
             let group = shard.group.id();
             while let Some(part) = parts.next_if(|part| part.group < group) {
                 found.push(of_part(part, &mut from_head));
             }
-            let mut locked = Locked(shard.state.read());
-            let in_head = from_head(&mut HeadReader::new(&mut locked, ask.tenant), ask.matchers);
+            let mut locked = LockedShard(shard.state.read());
+            let in_head = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
             // Read the ledger after the head, so that its table version covers anything flushed during the read.
             let ledger = &locked.0.ledger;
             found.push(HeadRead {
                 group,
                 flushed: ledger.flushed,
-                table_version: ledger.tables.get(ask.tenant.as_str()).copied(),
+                table_version: ledger.tables.get(query.tenant.as_str()).copied(),
                 sealed: ledger.sealed,
                 found: in_head,
             });
@@ -236,10 +237,10 @@ impl Leaf {
         found.extend(parts.map(|part| of_part(part, &mut from_head)));
         // A sealed shard in the newest known epoch means that its series continue in a later one.
         let newest = state.shard_map.epoch.0;
-        if !here.current && found.iter().any(|head| head.sealed && head.epoch() == newest) {
-            let what = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
-            let unknown = Error::new(Kind::Unavailable, what);
-            if !here.does_without(&unknown) {
+        if !local.current && found.iter().any(|head| head.sealed && head.epoch() == newest) {
+            let message = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
+            let unknown = Error::new(Kind::Unavailable, message);
+            if !local.skip_unavailable(&unknown) {
                 return Err(unknown);
             }
         }
@@ -255,17 +256,17 @@ impl Leaf {
         range: TimeRange,
     ) -> Result<Vec<Arc<Block>>, Error> {
         match self.table(tenant, heads, |horizon| horizon.newest_ms < range.start).await? {
-            Table::Read(table) => Ok(table.blocks_in(RAW, range).cloned().collect()),
-            Table::None | Table::Known(_) => Ok(Vec::new()),
+            TableLookup::Read(table) => Ok(table.blocks_in(RAW, range).cloned().collect()),
+            TableLookup::None | TableLookup::HorizonOnly(_) => Ok(Vec::new()),
         }
     }
 
     /// The last table version that changed the tenant's past samples, see [`TableSnapshot::history`].
     pub(super) async fn history<T>(&self, tenant: &TenantId, heads: &[HeadRead<T>]) -> Result<Option<u64>, Error> {
         Ok(match self.table(tenant, heads, |_| true).await? {
-            Table::None => None,
-            Table::Known(horizon) => horizon.history,
-            Table::Read(table) => table.history(),
+            TableLookup::None => None,
+            TableLookup::HorizonOnly(horizon) => horizon.history,
+            TableLookup::Read(table) => table.history(),
         })
     }
 
@@ -276,9 +277,9 @@ impl Leaf {
         heads: &[HeadRead<T>],
     ) -> Result<Option<i64>, Error> {
         Ok(match self.table(tenant, heads, |_| true).await? {
-            Table::None => None,
-            Table::Known(horizon) => Some(horizon.newest_ms),
-            Table::Read(table) => Horizon::of(&table).map(|horizon| horizon.newest_ms),
+            TableLookup::None => None,
+            TableLookup::HorizonOnly(horizon) => Some(horizon.newest_ms),
+            TableLookup::Read(table) => Horizon::of(&table).map(|horizon| horizon.newest_ms),
         })
     }
 
@@ -289,7 +290,7 @@ impl Leaf {
         tenant: &TenantId,
         heads: &[HeadRead<T>],
         enough: impl Fn(&Horizon) -> bool,
-    ) -> Result<Table, Error> {
+    ) -> Result<TableLookup, Error> {
         let flushed = heads.iter().filter_map(|h| h.table_version).max();
         let state = match flushed {
             Some(version) => self.meta_with(tenant, version).await?,
@@ -299,7 +300,7 @@ impl Leaf {
         let decided = pending.as_ref().and_then(|t| t.version);
         let (Some(version), Some(dir)) = (decided.max(flushed), pending.as_ref().map(|t| t.dir(tenant))) else {
             // The tenant has never flushed. Cache nothing for it: clients can invent any number of tenant names.
-            return Ok(Table::None);
+            return Ok(TableLookup::None);
         };
         let pending = move |v| pending.as_ref().and_then(|t| t.pending_at(v));
         let horizon = self.tables.horizon(&dir, version, &pending).filter(&enough);
@@ -309,18 +310,18 @@ impl Leaf {
             state.tables.get(tenant).and_then(|table| table.version) >= Some(horizon.version)
         };
         if let Some(horizon) = horizon.filter(is_decided) {
-            return Ok(Table::Known(horizon));
+            return Ok(TableLookup::HorizonOnly(horizon));
         }
-        Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(Table::Read).map_err(storage)
+        Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(TableLookup::Read).map_err(storage_error)
     }
 
     /// Waits until meta's state includes `version`, whose content may not be in the bucket yet.
     async fn meta_with(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
-        let waited = tokio::time::timeout(META_PATIENCE, views.table_at(tenant, version)).await;
+        let waited = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.table_at(tenant, version)).await;
         waited.ok().flatten().ok_or_else(|| {
-            let what = format!("version {version} of the table of tenant {tenant} is not known to this node yet");
-            Error::new(Kind::Unavailable, what)
+            let message = format!("version {version} of the table of tenant {tenant} is not known to this node yet");
+            Error::new(Kind::Unavailable, message)
         })
     }
 }

@@ -15,12 +15,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use super::active::{Active, Job, QueryKind};
-use super::budget::{QueryBudget, Scope};
+use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::budget::{QueryBudget, QueryScope};
 use super::frontend::Queries;
-use super::leaf::{Leaf, unless_ended};
+use super::leaf::{Querier, unless_cancelled};
 use crate::error::{Error, Kind};
-use crate::store::counted::counting;
+use crate::store::counted::with_fetch_stats;
 
 /// The reason a job did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -30,18 +30,18 @@ pub enum Interrupted {
     #[error("cancelled")]
     Cancelled,
     #[error("{0}")]
-    Crowded(Error),
+    QueueFull(Error),
     /// The job's thread panicked or was shut down.
     #[error("stopped unexpectedly")]
     Lost,
 }
 
 impl From<Interrupted> for Error {
-    fn from(why: Interrupted) -> Self {
-        match why {
+    fn from(reason: Interrupted) -> Self {
+        match reason {
             Interrupted::TimedOut => Error::new(Kind::Unavailable, "look-up took longer than query.timeout"),
             Interrupted::Cancelled => Error::new(Kind::Cancelled, "look-up was canceled"),
-            Interrupted::Crowded(e) => e,
+            Interrupted::QueueFull(e) => e,
             Interrupted::Lost => Error::new(Kind::Internal, "look-up stopped unexpectedly"),
         }
     }
@@ -49,8 +49,8 @@ impl From<Interrupted> for Error {
 
 /// How a job ended, for metrics and the slow-query log.
 #[derive(Debug, Clone, Copy)]
-pub enum Ended<'a> {
-    Answered,
+pub enum JobOutcome<'a> {
+    Succeeded,
     Failed(&'a str),
     /// The caller stopped waiting.
     Abandoned,
@@ -58,58 +58,61 @@ pub enum Ended<'a> {
 
 /// A job's result. The job stays listed, and its memory charged, until this is dropped.
 #[derive(Debug)]
-pub struct Done<T> {
+pub struct JobOutput<T> {
     pub value: T,
-    pub active: Arc<Active>,
+    pub active: Arc<ActiveQuery>,
 }
 
 impl Queries {
     /// Runs `work` as a job.
     pub(super) async fn job<T, E>(
         &self,
-        job: Job,
+        job: QueryJob,
         timeout: Option<Duration>,
-        work: impl FnOnce(&Arc<Leaf>, &Arc<Active>, &Handle) -> Result<T, E> + Send + 'static,
-    ) -> Result<Done<T>, E>
+        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+    ) -> Result<JobOutput<T>, E>
     where
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
         let active = self.begin(job);
-        let measured = Measured { queries: self, active: &active, open: true };
-        let outcome = self.run_in_time(&active, timeout, work).await;
+        let recorder = JobRecorder { queries: self, active: &active, open: true };
+        let outcome = self.run_with_timeout(&active, timeout, work).await;
         match &outcome {
-            Ok(_) => measured.end(Ended::Answered),
-            Err(e) => measured.end(Ended::Failed(&e.to_string())),
+            Ok(_) => recorder.end(JobOutcome::Succeeded),
+            Err(e) => recorder.end(JobOutcome::Failed(&e.to_string())),
         }
-        outcome.map(|value| Done { value, active })
+        outcome.map(|value| JobOutput { value, active })
     }
 
     /// Runs a look-up in heads and blocks.
     pub async fn look_up<T: Send + 'static>(
         &self,
-        job: Job,
-        find: impl for<'a> FnOnce(&'a Leaf, &'a Active) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
-    ) -> Result<Done<T>, Error> {
-        self.job(job, None, |leaf, active, runtime| {
-            runtime.block_on(counting(Arc::clone(&active.fetched), unless_ended(&active.stop, find(leaf, active))))
+        job: QueryJob,
+        find: impl for<'a> FnOnce(&'a Querier, &'a ActiveQuery) -> BoxFuture<'a, Result<T, Error>> + Send + 'static,
+    ) -> Result<JobOutput<T>, Error> {
+        self.job(job, None, |querier, active, runtime| {
+            runtime.block_on(with_fetch_stats(
+                Arc::clone(&active.fetched),
+                unless_cancelled(&active.stop, find(querier, active)),
+            ))
         })
         .await
     }
 
     /// Registers a job and creates its budget.
-    pub fn begin(&self, job: Job) -> Arc<Active> {
+    pub fn begin(&self, job: QueryJob) -> Arc<ActiveQuery> {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
-        let scope = Scope::of(&self.leaf.config.limits_of(&job.tenant), now.0);
+        let scope = QueryScope::of(&self.querier.config.limits_of(&job.tenant), now.0);
         self.active.begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node), limit, cancel).within(scope))
     }
 
-    async fn run_in_time<T, E>(
+    async fn run_with_timeout<T, E>(
         &self,
-        active: &Arc<Active>,
+        active: &Arc<ActiveQuery>,
         timeout: Option<Duration>,
-        work: impl FnOnce(&Arc<Leaf>, &Arc<Active>, &Handle) -> Result<T, E> + Send + 'static,
+        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E>
     where
         T: Send + 'static,
@@ -123,7 +126,7 @@ impl Queries {
         // A client disconnect drops this future, and the guard with it.
         let guard = CancelOnDrop(Some(active));
         let outcome = tokio::select! {
-            outcome = self.run_in_place(active, work) => outcome,
+            outcome = self.run_with_permit(active, work) => outcome,
             () = tokio::time::sleep(timeout) => {
                 active.cancel.time_out();
                 active.stop.cancel();
@@ -135,28 +138,28 @@ impl Queries {
         outcome
     }
 
-    async fn run_in_place<T, E>(
+    async fn run_with_permit<T, E>(
         &self,
-        active: &Arc<Active>,
-        work: impl FnOnce(&Arc<Leaf>, &Arc<Active>, &Handle) -> Result<T, E> + Send + 'static,
+        active: &Arc<ActiveQuery>,
+        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E>
     where
         T: Send + 'static,
         E: From<Interrupted> + Send + 'static,
     {
-        let places = if active.job.kind == QueryKind::Fragment { &self.fragments } else { &self.places };
-        let place = places.take(&active.job.tenant).await.map_err(Interrupted::Crowded)?;
-        active.spend(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
-        let (leaf, active, clock) = (Arc::clone(&self.leaf), Arc::clone(active), Arc::clone(&self.clock));
+        let permits = if active.job.kind == QueryKind::Fragment { &self.fragment_permits } else { &self.permits };
+        let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
+        active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
+        let (querier, active, clock) = (Arc::clone(&self.querier), Arc::clone(active), Arc::clone(&self.clock));
         let runtime = Handle::current();
         // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
         // cancelled job is after its response.
         let on_thread = move || {
-            let _place = place;
+            let _permit = permit;
             let before = clock.thread_cpu();
-            let outcome = work(&leaf, &active, &runtime);
+            let outcome = work(&querier, &active, &runtime);
             let cpu = clock.thread_cpu().zip(before).map(|(now, before)| now.saturating_sub(before));
-            active.spend(|s| s.cpu = cpu);
+            active.record_cost(|s| s.cpu = cpu);
             outcome
         };
         tokio::task::spawn_blocking(on_thread).await.map_err(|_| Interrupted::Lost)?
@@ -164,35 +167,35 @@ impl Queries {
 }
 
 /// Counts and logs a job when it ends or is dropped.
-struct Measured<'a> {
+struct JobRecorder<'a> {
     queries: &'a Queries,
-    active: &'a Active,
+    active: &'a ActiveQuery,
     open: bool,
 }
 
-impl Measured<'_> {
-    fn end(mut self, ended: Ended<'_>) {
-        self.note(ended);
+impl JobRecorder<'_> {
+    fn end(mut self, ended: JobOutcome<'_>) {
+        self.record(ended);
     }
 
-    fn note(&mut self, ended: Ended<'_>) {
+    fn record(&mut self, ended: JobOutcome<'_>) {
         self.open = false;
         let took = self.queries.clock.monotonic().saturating_sub(self.active.since);
-        self.queries.metrics.finished(self.active, took, matches!(ended, Ended::Answered));
-        self.queries.slow.note(self.active, took, ended);
+        self.queries.metrics.finished(self.active, took, matches!(ended, JobOutcome::Succeeded));
+        self.queries.slow.record(self.active, took, ended);
     }
 }
 
-impl Drop for Measured<'_> {
+impl Drop for JobRecorder<'_> {
     fn drop(&mut self) {
         if self.open {
-            self.note(Ended::Abandoned);
+            self.record(JobOutcome::Abandoned);
         }
     }
 }
 
 /// Cancels a job when the future that waits for it is dropped.
-struct CancelOnDrop<'a>(Option<&'a Active>);
+struct CancelOnDrop<'a>(Option<&'a ActiveQuery>);
 
 impl CancelOnDrop<'_> {
     fn disarm(mut self) {

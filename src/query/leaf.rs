@@ -27,63 +27,63 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use super::active::Active;
-use super::blocks::Blocks;
-use super::budget::{QueryBudget, Steps};
-use super::distribute::AskEvaluate;
-use super::gather::{Gathered, SERIES_BYTES};
-use super::heads::{Ask, Gaps, HeadRead, Here};
-use super::lookup::giving_up;
-use super::partitions::{Numbering, Partitions, only_map};
-use super::remote::Remote;
+use super::active::ActiveQuery;
+use super::blocks::BlockReaders;
+use super::budget::{BatchedCharge, QueryBudget};
+use super::distribute::EvaluateRpc;
+use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::heads::{HeadQuery, HeadRead, LocalShards, MissingData};
+use super::lookup::cancellable;
+use super::partitions::{Partitioner, Partitions, only_map};
+use super::remote::RemoteHeads;
 use super::selections::Selections;
 use crate::block::{self, PackedSeries};
 use crate::config::LiveConfig;
 use crate::error::{Error, HasKind, Kind};
-use crate::head::{HeadReader, Want};
+use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::Shards;
 use crate::meta::{self, Views, shard_group};
 use crate::model::{Matcher, Sight, TenantId};
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::raft::GroupId;
 use crate::store::catalog::snapshot::Block;
-use crate::store::counted::counting;
-use crate::store::timely::Away;
+use crate::store::counted::with_fetch_stats;
+use crate::store::timely::BucketUnavailable;
 use crate::store::{FetchStats, Tables};
 
 /// Blocks read concurrently by one select.
 const BLOCKS_IN_FLIGHT: usize = 8;
 
 /// Reads local heads, remote heads and blocks.
-pub struct Leaf {
+pub struct Querier {
     /// Shards with a local replica.
     pub shards: Shards,
     pub tables: Arc<Tables>,
     /// Local view of meta, with the committed table versions.
     pub meta: Views,
     /// Catches up with meta before each read. Without it, reads use the local view as it is.
-    pub recent: Option<meta::Recent>,
-    pub blocks: Blocks,
+    pub recent: Option<meta::MetaBarrier>,
+    pub blocks: BlockReaders,
     /// Provides tenant limits, such as how late samples may arrive.
     pub config: LiveConfig,
     /// The heads of other nodes.
-    pub remote: Remote,
+    pub remote: RemoteHeads,
     /// Pushes fragments down to other nodes. Without it, all evaluation is local.
-    pub evaluate: Option<AskEvaluate>,
+    pub evaluate: Option<EvaluateRpc>,
 }
 
-impl Leaf {
+impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
-    pub fn source(self: &Arc<Self>, active: &Active) -> TenantSource {
+    pub fn source(self: &Arc<Self>, active: &ActiveQuery) -> TenantSource {
         TenantSource {
-            leaf: Arc::clone(self),
+            querier: Arc::clone(self),
             tenant: active.job.tenant.clone(),
             stats: Arc::clone(&active.fetched),
             budget: Arc::clone(&active.budget),
             stop: active.stop.clone(),
             barrier: OnceCell::new(),
             gaps: None,
-            others: Vec::new(),
+            source_tenants: Vec::new(),
             selections: None,
         }
     }
@@ -91,45 +91,45 @@ impl Leaf {
     /// Selects the matching series with their samples.
     pub(super) async fn select(
         &self,
-        here: &Here,
+        local: &LocalShards,
         tenant: &TenantId,
         request: &SelectRequest,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
         let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
         let sight = Sight { range, ..request.sight };
-        let matchers = giving_up(&request.matchers, budget);
-        let mut steps = Steps::new(budget);
+        let matchers = cancellable(&request.matchers, budget);
+        let mut charges = BatchedCharge::new(budget);
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-            head.select_within(matchers, sight, |one| steps.charge((one.bytes() + SERIES_BYTES) as u64))
+            head.select_within(matchers, sight, |one| charges.charge((one.bytes() + SERIES_BYTES) as u64))
         };
-        let ask = Ask { tenant, want: Want::Samples, matchers: &matchers, range };
-        let (heads, blocks) = self.read(here, ask, budget, from_head).await?;
-        let mut gathered = Gathered::default();
+        let query = HeadQuery { tenant, want: HeadPartKind::Samples, matchers: &matchers, range };
+        let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+        let mut gathered = SeriesCollector::default();
         for head in heads {
             gathered.add_head(head.epoch(), head.found?);
         }
         if !blocks.is_empty() {
             // Boxed, like other rare paths, to keep the future of every select small.
-            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, here), budget)).await?;
+            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, local), budget)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        let map = here.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
-        let numbering = Numbering::new(map, tenant);
-        let series = gathered.into_series(|labels| numbering.of(labels));
+        let map = local.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
+        let partitioner = Partitioner::new(map, tenant);
+        let series = gathered.into_series(|labels| partitioner.of(labels));
         budget.check_series(series.len() as u64)?;
-        Ok(SeriesSet { series, warnings: here.warnings() })
+        Ok(SeriesSet { series, warnings: local.warnings() })
     }
 
     async fn add_blocks(
         &self,
-        gathered: &mut Gathered,
+        gathered: &mut SeriesCollector,
         blocks: Vec<Arc<Block>>,
-        (matchers, sight, here): (&[Matcher], Sight, &Here),
+        (matchers, sight, local): (&[Matcher], Sight, &LocalShards),
         budget: &QueryBudget,
     ) -> Result<(), Error> {
-        let only = &here.only;
+        let only = &local.only;
         let read = |block: Arc<Block>| async move {
             let reader = self.blocks.open(&block).await?;
             let before = AtomicU64::new(0);
@@ -138,7 +138,7 @@ impl Leaf {
                 budget.charge(bytes as u64).map_err(block::Error::Refused)
             };
             let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
-            let found = reader.select_hashes(matchers, sight, wanted, &admit).await.map_err(storage)?;
+            let found = reader.select_hashes(matchers, sight, wanted, &admit).await.map_err(storage_error)?;
             // The memory needed for decoding is known only now.
             let shared = found.first().map_or(0, PackedSeries::shared_bytes);
             let each = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
@@ -148,7 +148,7 @@ impl Leaf {
         };
         let reads = blocks.into_iter().map(|block| async move {
             match read(block).await {
-                Err(e) if here.does_without(&e) => Ok(None),
+                Err(e) if local.skip_unavailable(&e) => Ok(None),
                 read => read.map(Some),
             }
         });
@@ -162,20 +162,20 @@ impl Leaf {
     /// Reads all heads, and lists the blocks that hold the rest of the range.
     pub(super) async fn read<T>(
         &self,
-        here: &Here,
-        ask: Ask<'_>,
+        local: &LocalShards,
+        query: HeadQuery<'_>,
         budget: &QueryBudget,
         from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
     ) -> Result<(Vec<HeadRead<T>>, Vec<Arc<Block>>), Error> {
-        let heads = self.read_heads(here, ask, budget, from_head).await?;
-        let blocks = match self.blocks_in(ask.tenant, &heads, ask.range).await {
-            Err(e) if here.does_without(&e) => Vec::new(),
+        let heads = self.read_heads(local, query, budget, from_head).await?;
+        let blocks = match self.blocks_in(query.tenant, &heads, query.range).await {
+            Err(e) if local.skip_unavailable(&e) => Vec::new(),
             blocks => blocks?,
         };
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let in_table = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
             // Skip shards outside the requested partitions; their flush floors were not read.
-            Some((epoch, shard)) if here.only.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => false,
+            Some((epoch, shard)) if local.only.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => false,
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
             }
@@ -186,8 +186,8 @@ impl Leaf {
 }
 
 /// Converts a storage error to a query error that never blames the client.
-pub(super) fn storage(e: impl HasKind + std::error::Error + 'static) -> Error {
-    if let Some(away) = Away::behind(&e) {
+pub(super) fn storage_error(e: impl HasKind + std::error::Error + 'static) -> Error {
+    if let Some(away) = BucketUnavailable::find_in(&e) {
         return Error::new(Kind::Unavailable, away.to_string());
     }
     let kind = match e.kind() {
@@ -199,16 +199,16 @@ pub(super) fn storage(e: impl HasKind + std::error::Error + 'static) -> Error {
 
 /// One tenant's samples, for one query.
 pub struct TenantSource {
-    pub(super) leaf: Arc<Leaf>,
+    pub(super) querier: Arc<Querier>,
     pub(super) tenant: TenantId,
     stats: Arc<FetchStats>,
     budget: Arc<QueryBudget>,
     stop: CancellationToken,
-    barrier: OnceCell<Here>,
+    barrier: OnceCell<LocalShards>,
     /// Set if the client allows a partial response.
-    gaps: Option<Arc<Gaps>>,
+    gaps: Option<Arc<MissingData>>,
     /// Tenants to read instead of `tenant`, if not empty.
-    others: Vec<TenantId>,
+    source_tenants: Vec<TenantId>,
     /// Set if a batch of queries shares this source.
     selections: Option<Selections>,
 }
@@ -216,7 +216,7 @@ pub struct TenantSource {
 impl TenantSource {
     /// Reads `tenants`, if not empty, instead of the query's own tenant.
     pub(super) fn of_tenants(self, tenants: &[TenantId]) -> Self {
-        Self { others: tenants.to_vec(), ..self }
+        Self { source_tenants: tenants.to_vec(), ..self }
     }
 
     /// Caches selections, so that a batch of queries reads identical ones once.
@@ -226,12 +226,12 @@ impl TenantSource {
 
     /// Whether the source reads other tenants and labels each series with its tenant.
     pub(super) fn is_federated(&self) -> bool {
-        !self.others.is_empty()
+        !self.source_tenants.is_empty()
     }
 
     /// If `allowed`, skips unavailable data with a warning.
-    pub(super) fn partial(self, is_wanted: bool) -> Self {
-        Self { gaps: is_wanted.then(Arc::default), ..self }
+    pub(super) fn partial(self, allowed: bool) -> Self {
+        Self { gaps: allowed.then(Arc::default), ..self }
     }
 
     /// Whether a partial response is allowed.
@@ -240,24 +240,27 @@ impl TenantSource {
     }
 
     /// Passes the read barrier once per query: all selectors see at least the writes acknowledged when the first began.
-    pub(super) async fn here(&self) -> &Here {
+    pub(super) async fn local(&self) -> &LocalShards {
         match self.barrier.get() {
-            Some(here) => here,
+            Some(local) => local,
             None => {
-                let begin = || async { self.leaf.barrier().await.with_gaps(self.gaps.clone()) };
+                let begin = || async { self.querier.barrier().await.with_gaps(self.gaps.clone()) };
                 Box::pin(self.barrier.get_or_init(begin)).await
             }
         }
     }
 
     /// Awaits `reading` unless the query is cancelled. Retries against an unavailable bucket outlast any client.
-    pub(super) async fn unless_ended<T>(&self, reading: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        unless_ended(&self.stop, reading).await
+    pub(super) async fn unless_cancelled<T>(
+        &self,
+        reading: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        unless_cancelled(&self.stop, reading).await
     }
 }
 
 /// Awaits `reading` unless `stop` fires first.
-pub(super) async fn unless_ended<T>(
+pub(super) async fn unless_cancelled<T>(
     stop: &CancellationToken,
     reading: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
@@ -274,39 +277,41 @@ impl Source for TenantSource {
             if let Some(known) = self.selections.as_ref().and_then(|selections| selections.find(request)) {
                 return Ok(known);
             }
-            let here = self.here().await;
+            let local = self.local().await;
             let found = match self.is_federated() {
-                true => Box::pin(self.leaf.select_of(here, &self.others, request, &self.budget)).await?,
-                false => self.leaf.select(here, &self.tenant, request, &self.budget).await?,
+                true => {
+                    Box::pin(self.querier.select_federated(local, &self.source_tenants, request, &self.budget)).await?
+                }
+                false => self.querier.select(local, &self.tenant, request, &self.budget).await?,
             };
             Ok(match &self.selections {
-                Some(selections) => selections.keep(request, found),
+                Some(selections) => selections.insert(request, found),
                 None => found,
             })
         };
-        Box::pin(counting(Arc::clone(&self.stats), self.unless_ended(reading)))
+        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(reading)))
     }
 }
 
 /// A source that restricts some requests to a subset of the partitions.
-pub(super) struct InParts<'a> {
+pub(super) struct RestrictedSource<'a> {
     pub(super) source: &'a TenantSource,
     /// The shards read for `requests`.
-    pub(super) here: Here,
+    pub(super) local: LocalShards,
     /// The restricted requests, compared by address.
     pub(super) requests: Vec<&'a SelectRequest>,
 }
 
-impl Source for InParts<'_> {
+impl Source for RestrictedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let TenantSource { leaf, tenant, stats, budget, .. } = self.source;
+        let TenantSource { querier, tenant, stats, budget, .. } = self.source;
         if !self.requests.iter().any(|r| std::ptr::eq(*r, request)) {
             return self.source.select(request);
         }
-        if self.here.only.as_ref().is_some_and(Partitions::is_empty) {
+        if self.local.only.as_ref().is_some_and(Partitions::is_empty) {
             return Box::pin(async { Ok(SeriesSet::default()) });
         }
-        let reading = leaf.select(&self.here, tenant, request, budget);
-        Box::pin(counting(Arc::clone(stats), self.source.unless_ended(reading)))
+        let reading = querier.select(&self.local, tenant, request, budget);
+        Box::pin(with_fetch_stats(Arc::clone(stats), self.source.unless_cancelled(reading)))
     }
 }

@@ -8,60 +8,60 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;
 
-use super::budget::{QueryBudget, Steps};
-use super::heads::Ask;
-use super::leaf::{Leaf, storage};
+use super::budget::{BatchedCharge, QueryBudget};
+use super::heads::HeadQuery;
+use super::leaf::{Querier, storage_error};
 use crate::block::BlockReader;
 use crate::error::Error;
-use crate::head::{HeadReader, Want};
+use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
 
 /// Approximate overhead per entry of a sorted set or map.
 const NODE_BYTES: usize = 32;
 
 /// Memory use of a look-up result.
-trait Weighs {
+trait LookupSize {
     /// Heap bytes, including the overhead of its collection entry.
     fn bytes(&self) -> usize;
 }
 
-impl Weighs for Labels {
+impl LookupSize for Labels {
     fn bytes(&self) -> usize {
         NODE_BYTES + self.heap_bytes()
     }
 }
 
-impl Weighs for String {
+impl LookupSize for String {
     fn bytes(&self) -> usize {
         NODE_BYTES + self.capacity()
     }
 }
 
 /// Accumulates distinct results and charges them to the budget.
-struct Found<'a, T> {
+struct LookupResults<'a, T> {
     /// Sorted only at the end: selectors find the same series again, and comparing labels in order is slow.
     all: hashbrown::HashSet<T>,
-    steps: Steps<'a>,
+    charges: BatchedCharge<'a>,
 }
 
-impl<T: Eq + Hash + Weighs> Found<'_, T> {
+impl<T: Eq + Hash + LookupSize> LookupResults<'_, T> {
     fn extend(&mut self, items: impl IntoIterator<Item = T>) -> Result<(), Error> {
         items.into_iter().try_for_each(|item| {
             let bytes = item.bytes();
             // Duplicates are charged zero bytes, which still checks for cancellation.
             let new = self.all.insert(item);
-            self.steps.charge(if new { bytes as u64 } else { 0 })
+            self.charges.charge(if new { bytes as u64 } else { 0 })
         })
     }
 }
 
-impl Found<'_, String> {
+impl LookupResults<'_, String> {
     fn extend_texts<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), Error> {
         texts.map(str::to_owned).try_for_each(|text| self.extend([text]))
     }
 }
 
-impl Leaf {
+impl Querier {
     /// Label sets that match any of the selectors and have a sample in `range`.
     pub async fn series(
         &self,
@@ -71,13 +71,13 @@ impl Leaf {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<Labels>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, Labels>| {
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             head.series_labels(matchers, range, |labels| found.extend([labels]))
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut Found<'_, Labels>| {
+        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             found.extend(block.series(matchers, range).map(|(labels, _)| labels))
         };
-        self.look_up(tenant, selectors, (range, Want::Labels), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Labels), budget, from_head, from_block).await
     }
 
     /// Label names of the matching series, or of all series if there are no selectors.
@@ -89,16 +89,16 @@ impl Leaf {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, String>| {
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             head.label_names(matchers, range).into_iter().try_for_each(|name| {
                 head.pause();
                 found.extend([name])
             })
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut Found<'_, String>| {
+        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             found.extend_texts(block.label_names(matchers, range))
         };
-        self.look_up(tenant, selectors, (range, Want::Names), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Names), budget, from_head, from_block).await
     }
 
     /// Values of one label among the matching series.
@@ -111,31 +111,31 @@ impl Leaf {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<String>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut Found<'_, String>| {
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             head.label_values(name, matchers, range, |value| found.extend([value.to_owned()]))
         };
-        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut Found<'_, String>| {
+        let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             found.extend_texts(block.label_values(name, matchers, range))
         };
-        self.look_up(tenant, selectors, (range, Want::Values(name)), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Values(name)), budget, from_head, from_block).await
     }
 
     /// Returns the union of the head and block results of all selectors. Without selectors, every series matches.
-    async fn look_up<T: Ord + Hash + Weighs>(
+    async fn look_up<T: Ord + Hash + LookupSize>(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
-        (range, want): (TimeRange, Want<'_>),
+        (range, want): (TimeRange, HeadPartKind<'_>),
         budget: &QueryBudget,
-        from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut Found<'_, T>) -> Result<(), Error>,
-        from_block: impl Fn(&BlockReader, &[Matcher], &mut Found<'_, T>) -> Result<(), Error>,
+        from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
+        from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<BTreeSet<T>, Error> {
-        let here = self.barrier().await;
-        let mut found = Found { all: hashbrown::HashSet::new(), steps: Steps::new(budget) };
-        for matchers in &any_of(selectors, budget) {
-            let ask = Ask { tenant, want, matchers, range };
+        let local = self.barrier().await;
+        let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
+        for matchers in &distinct_selectors(selectors, budget) {
+            let query = HeadQuery { tenant, want, matchers, range };
             let in_heads = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
-            let (heads, blocks) = self.read(&here, ask, budget, in_heads).await?;
+            let (heads, blocks) = self.read(&local, query, budget, in_heads).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
             for block in blocks {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
@@ -153,27 +153,27 @@ impl Leaf {
         metric: Option<&str>,
         budget: &QueryBudget,
     ) -> Result<Vec<MetadataRow>, Error> {
-        let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Metadata(metric)));
+        let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Metadata(metric)));
         let in_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
-            let (mut rows, mut steps) = (Vec::new(), Steps::new(budget));
+            let (mut rows, mut charges) = (Vec::new(), BatchedCharge::new(budget));
             let found = head.metadata(metric, |row| {
                 // Each row may also be in the deduplication set; its strings are shared with the head.
-                steps.charge(2 * size_of::<MetadataRow>() as u64)?;
+                charges.charge(2 * size_of::<MetadataRow>() as u64)?;
                 rows.push(row.clone());
                 Ok(())
             });
             found.map(|()| rows)
         };
-        let heads = self.read_heads(&here, ask, budget, in_head).await?;
-        for elsewhere in heads.iter().filter(|head| !here.has(head.group)) {
+        let heads = self.read_heads(&local, query, budget, in_head).await?;
+        for elsewhere in heads.iter().filter(|head| !local.has(head.group)) {
             // Strings from remote heads are not shared with a local head, so charge them.
             let rows = elsewhere.found.iter().flatten();
             budget.charge(rows.map(|row| row.metric.len() + row.help.len() + row.unit.len()).sum::<usize>() as u64)?;
         }
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
         // During a reshard, the heads of two epochs hold the same rows.
-        let mut known = HashSet::new();
-        Ok(rows.into_iter().flatten().filter(|row| known.insert(row.clone())).collect())
+        let mut seen = HashSet::new();
+        Ok(rows.into_iter().flatten().filter(|row| seen.insert(row.clone())).collect())
     }
 
     /// Distinct exemplars in `range` of the series that match any selector, sorted by series and then time.
@@ -185,20 +185,20 @@ impl Leaf {
         budget: &QueryBudget,
     ) -> Result<Vec<(Labels, Vec<Exemplar>)>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(Vec::new()) };
-        let here = self.barrier().await;
+        let local = self.barrier().await;
         let mut all: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
         for matchers in selectors {
             budget.check()?;
-            let matchers = &giving_up(matchers, budget);
-            let ask = Ask { tenant, want: Want::Exemplars, matchers, range };
+            let matchers = &cancellable(matchers, budget);
+            let query = HeadQuery { tenant, want: HeadPartKind::Exemplars, matchers, range };
             let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
-            let (heads, blocks) = self.read(&here, ask, budget, in_head).await?;
+            let (heads, blocks) = self.read(&local, query, budget, in_head).await?;
             for one in heads.into_iter().flat_map(|head| head.found) {
                 add_exemplars(&mut all, one.labels, one.exemplars, budget)?;
             }
             for block in blocks {
                 let reader = self.blocks.open(&block).await?;
-                for (labels, exemplars) in reader.exemplars(matchers, range).await.map_err(storage)? {
+                for (labels, exemplars) in reader.exemplars(matchers, range).await.map_err(storage_error)? {
                     add_exemplars(&mut all, labels, exemplars, budget)?;
                 }
             }
@@ -226,17 +226,17 @@ fn add_exemplars(
 
 /// Without selectors everything matches.
 #[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
-fn any_of(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
+fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
     if selectors.is_empty() {
         return vec![Vec::new()];
     }
     // Skip duplicate selectors.
-    let mut known = HashSet::new();
-    selectors.iter().filter(|m| known.insert(*m)).map(|m| giving_up(m, budget)).collect()
+    let mut seen = HashSet::new();
+    selectors.iter().filter(|m| seen.insert(*m)).map(|m| cancellable(m, budget)).collect()
 }
 
 /// Returns matchers whose regexes abort when the query is cancelled.
-pub(super) fn giving_up(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
+pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
     let stopped = budget.stopped();
     matchers.iter().map(|m| m.until(&stopped)).collect()
 }

@@ -12,29 +12,29 @@ use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
 /// Epoch and flush sequence. Sequences restart with each epoch.
-pub type Rank = (u64, u64);
+pub type CommitOrder = (u64, u64);
 
 /// Sequence number for head data, which was committed after all of the shard's data in blocks.
 pub const IN_HEAD: u64 = u64::MAX;
 
 /// The samples of a series in one head or block.
-pub struct Piece {
+pub struct SampleRun {
     /// Commit order: for equal timestamps the lower rank wins.
-    pub rank: Rank,
+    pub rank: CommitOrder,
     /// Bounds of the run's timestamps.
     pub range: TimeRange,
     pub cursor: Box<dyn SampleCursor>,
 }
 
 /// Returns one cursor over all runs.
-pub fn merge(mut pieces: Vec<Piece>) -> Box<dyn SampleCursor> {
+pub fn merge(mut pieces: Vec<SampleRun>) -> Box<dyn SampleCursor> {
     if pieces.len() == 1
         && let Some(only) = pieces.pop()
     {
         return only.cursor;
     }
     pieces.sort_by_key(|p| (p.range.start, p.rank));
-    let mut groups: Vec<(TimeRange, Vec<Piece>)> = Vec::new();
+    let mut groups: Vec<(TimeRange, Vec<SampleRun>)> = Vec::new();
     for piece in pieces {
         match groups.last_mut() {
             Some((range, group)) if range.overlaps(&piece.range) => {
@@ -54,14 +54,14 @@ pub fn merge(mut pieces: Vec<Piece>) -> Box<dyn SampleCursor> {
     Box::new(Chain { rest: runs })
 }
 
-fn run_of(mut group: Vec<Piece>) -> Box<dyn SampleCursor> {
+fn run_of(mut group: Vec<SampleRun>) -> Box<dyn SampleCursor> {
     if group.len() == 1
         && let Some(only) = group.pop()
     {
         return only.cursor;
     }
     group.sort_by_key(|p| p.rank);
-    Box::new(Overlap { last: None, inputs: group.into_iter().map(|p| Input::new(p.cursor)).collect() })
+    Box::new(Overlap { last: None, inputs: group.into_iter().map(|p| MergeInput::new(p.cursor)).collect() })
 }
 
 /// Concatenates disjoint runs; the next run is at the end of `rest`.
@@ -93,14 +93,14 @@ impl SampleCursor for Chain {
     }
 }
 
-struct Input {
+struct MergeInput {
     cursor: Box<dyn SampleCursor>,
     columns: Columns,
     at: usize,
     histogram_at: usize,
 }
 
-impl Input {
+impl MergeInput {
     fn new(cursor: Box<dyn SampleCursor>) -> Self {
         Self { cursor, columns: Columns::default(), at: 0, histogram_at: 0 }
     }
@@ -140,18 +140,18 @@ impl Input {
 
 /// Merges runs that overlap in time; `inputs` is sorted by rank.
 struct Overlap {
-    inputs: Vec<Input>,
+    inputs: Vec<MergeInput>,
     /// The input that supplied the previous sample.
     last: Option<usize>,
 }
 
 /// Maximum samples returned per call.
-const BATCH: usize = 512;
+const BATCH_SAMPLES: usize = 512;
 
 impl SampleCursor for Overlap {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         out.clear();
-        while out.len() < BATCH {
+        while out.len() < BATCH_SAMPLES {
             let mut first: Option<(i64, usize)> = None;
             for i in 0..self.inputs.len() {
                 if let Some(t) = self.inputs[i].peek()?
@@ -174,7 +174,7 @@ impl SampleCursor for Overlap {
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {
-        let inputs = self.inputs.iter().map(|input| Input::new(input.cursor.fork())).collect();
+        let inputs = self.inputs.iter().map(|input| MergeInput::new(input.cursor.fork())).collect();
         Box::new(Self { inputs, last: None })
     }
 }
@@ -184,9 +184,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone)]
-    struct Given(Vec<Columns>);
+    struct FixedCursor(Vec<Columns>);
 
-    impl SampleCursor for Given {
+    impl SampleCursor for FixedCursor {
         fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
             if self.0.is_empty() {
                 return Ok(false);
@@ -200,7 +200,7 @@ mod tests {
         }
     }
 
-    fn piece(rank: u64, samples: &[(i64, f64)]) -> Piece {
+    fn piece(rank: u64, samples: &[(i64, f64)]) -> SampleRun {
         let chunk = |s: &[(i64, f64)]| {
             let mut c = Columns::default();
             s.iter().for_each(|(t, v)| c.push_float(*t, *v));
@@ -208,7 +208,7 @@ mod tests {
         };
         let chunks = samples.chunks(2).map(chunk).collect();
         let range = TimeRange::new(samples[0].0, samples[samples.len() - 1].0);
-        Piece { rank: (1, rank), range, cursor: Box::new(Given(chunks)) }
+        SampleRun { rank: (1, rank), range, cursor: Box::new(FixedCursor(chunks)) }
     }
 
     fn samples(mut cursor: Box<dyn SampleCursor>) -> Vec<(i64, f64)> {
@@ -219,7 +219,7 @@ mod tests {
         all
     }
 
-    fn read(pieces: Vec<Piece>) -> Vec<(i64, f64)> {
+    fn read(pieces: Vec<SampleRun>) -> Vec<(i64, f64)> {
         let cursor = merge(pieces);
         let fork = cursor.fork();
         let first = samples(cursor);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_what_does_not_overlap() {
+    fn disjoint_runs_are_chained() {
         let got = read(vec![piece(2, &[(30, 3.0), (40, 4.0)]), piece(1, &[(10, 1.0), (20, 2.0), (25, 2.5)])]);
         assert_eq!(got, [(10, 1.0), (20, 2.0), (25, 2.5), (30, 3.0), (40, 4.0)]);
     }
@@ -248,14 +248,14 @@ mod tests {
                 c.push_histogram(*t, Arc::new(Histogram { reset_hint: *reset_hint, ..Histogram::default() }));
             }
             let range = TimeRange::new(samples[0].0, samples[samples.len() - 1].0);
-            (range, Box::new(Given(vec![c])))
+            (range, Box::new(FixedCursor(vec![c])))
         };
         use ResetHint::{NotReset, Unknown};
         let (range, cursor) = histograms(&[(1, Unknown), (3, NotReset), (4, NotReset)]);
         let (late, late_cursor) = histograms(&[(2, Unknown)]);
         let mut merged = merge(vec![
-            Piece { rank: (1, 1), range, cursor },
-            Piece { rank: (1, 2), range: late, cursor: late_cursor },
+            SampleRun { rank: (1, 1), range, cursor },
+            SampleRun { rank: (1, 2), range: late, cursor: late_cursor },
         ]);
         let mut out = Columns::default();
         assert!(merged.next(&mut out).unwrap());
@@ -269,7 +269,7 @@ mod tests {
         c.push_float(1, 1.0);
         c.push_histogram(3, Arc::new(crate::model::Histogram { sum: 7.0, ..Default::default() }));
         c.set_last_start(2);
-        let with = Piece { rank: (1, 1), range: TimeRange::new(1, 3), cursor: Box::new(Given(vec![c])) };
+        let with = SampleRun { rank: (1, 1), range: TimeRange::new(1, 3), cursor: Box::new(FixedCursor(vec![c])) };
         let mut cursor = merge(vec![with, piece(2, &[(2, 2.0), (3, 9.0)])]);
         let mut out = Columns::default();
         assert!(cursor.next(&mut out).unwrap());

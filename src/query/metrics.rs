@@ -15,24 +15,24 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::active::{Active, QueryKind};
+use super::active::{ActiveQuery, QueryKind};
 use crate::promql::stepwise::Entangled;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
+struct QueryLabels {
     kind: QueryKind,
-    outcome: Ended,
+    outcome: QueryOutcomeLabel,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
-enum Ended {
+enum QueryOutcomeLabel {
     Answered,
     Failed,
 }
 
 /// Results cache outcome of a range query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum Outcome {
+pub enum CacheOutcome {
     /// All steps were cached.
     Hit,
     /// Some steps were cached.
@@ -45,7 +45,7 @@ pub enum Outcome {
 
 /// The reason the results cache was bypassed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Bypass {
+pub enum BypassReason {
     /// The request disabled caching.
     Wanted,
     /// The request needs sample counts, which require evaluation.
@@ -58,10 +58,10 @@ pub enum Bypass {
     Entangled(Entangled),
 }
 
-impl EncodeLabelValue for Bypass {
+impl EncodeLabelValue for BypassReason {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), std::fmt::Error> {
         match self {
-            Self::Entangled(why) => write!(encoder, "{why:?}"),
+            Self::Entangled(cause) => write!(encoder, "{cause:?}"),
             other => write!(encoder, "{other:?}"),
         }
     }
@@ -69,8 +69,8 @@ impl EncodeLabelValue for Bypass {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CacheLabels {
-    outcome: Outcome,
-    reason: Option<Bypass>,
+    outcome: CacheOutcome,
+    reason: Option<BypassReason>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -90,7 +90,7 @@ pub enum Distribution {
 /// Handles of the query path's metrics.
 #[derive(Debug, Clone)]
 pub struct Metrics {
-    queries: Family<Labels, Counter>,
+    queries: Family<QueryLabels, Counter>,
     seconds: Histogram,
     samples: Counter,
     fetched_bytes: Counter,
@@ -120,46 +120,46 @@ impl Metrics {
         registry.register("query_samples", "Samples read by queries", m.samples.clone());
         registry.register("query_fetched_bytes", "Bytes queries fetched from the bucket", m.fetched_bytes.clone());
         registry.register("query_fetch_requests", "Requests queries sent to the bucket", m.fetch_requests.clone());
-        for outcome in [Outcome::Hit, Outcome::Partial, Outcome::Miss] {
+        for outcome in [CacheOutcome::Hit, CacheOutcome::Partial, CacheOutcome::Miss] {
             // Export zero from the start, so that `rate` sees the first increment.
             drop(m.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }));
         }
         for outcome in [Distribution::Merged, Distribution::Whole] {
             drop(m.distributed.get_or_create(&DistributedLabels { outcome }));
         }
-        let what = "Range queries by results cache outcome";
-        registry.register("query_results_cache_requests", what, m.cache_requests.clone());
+        let help = "Range queries by results cache outcome";
+        registry.register("query_results_cache_requests", help, m.cache_requests.clone());
         registry.register("query_results_cache_bytes", "Size of the results cache", m.cache_bytes.clone());
-        let what = "Evaluations that pushed aggregations down to other nodes, by outcome";
-        registry.register("query_distributed", what, m.distributed.clone());
-        let what = "Queries evicted from the results cache";
-        registry.register("query_results_cache_evicted", what, m.cache_evicted.clone());
+        let help = "Evaluations that pushed aggregations down to other nodes, by outcome";
+        registry.register("query_distributed", help, m.distributed.clone());
+        let help = "Queries evicted from the results cache";
+        registry.register("query_results_cache_evicted", help, m.cache_evicted.clone());
         m
     }
 
-    pub fn finished(&self, active: &Active, took: Duration, answered: bool) {
-        let outcome = if answered { Ended::Answered } else { Ended::Failed };
-        self.queries.get_or_create(&Labels { kind: active.job.kind, outcome }).inc();
+    pub fn finished(&self, active: &ActiveQuery, took: Duration, succeeded: bool) {
+        let outcome = if succeeded { QueryOutcomeLabel::Answered } else { QueryOutcomeLabel::Failed };
+        self.queries.get_or_create(&QueryLabels { kind: active.job.kind, outcome }).inc();
         self.seconds.observe(took.as_secs_f64());
         let fetched = active.fetched.totals();
-        self.samples.inc_by(active.spent.lock().samples);
+        self.samples.inc_by(active.cost.lock().samples);
         self.fetched_bytes.inc_by(fetched.bytes);
         self.fetch_requests.inc_by(fetched.requests);
     }
 
     /// Counts a query rejected before it started, such as invalid PromQL.
     pub fn refused(&self, kind: QueryKind) {
-        self.queries.get_or_create(&Labels { kind, outcome: Ended::Failed }).inc();
+        self.queries.get_or_create(&QueryLabels { kind, outcome: QueryOutcomeLabel::Failed }).inc();
     }
 
     /// Counts a results cache look-up.
-    pub fn cached(&self, outcome: Outcome) {
+    pub fn cached(&self, outcome: CacheOutcome) {
         self.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }).inc();
     }
 
     /// Counts a range query that bypassed the results cache.
-    pub fn bypassed(&self, reason: Bypass) {
-        let labels = CacheLabels { outcome: Outcome::Bypassed, reason: Some(reason) };
+    pub fn bypassed(&self, reason: BypassReason) {
+        let labels = CacheLabels { outcome: CacheOutcome::Bypassed, reason: Some(reason) };
         self.cache_requests.get_or_create(&labels).inc();
     }
 
@@ -169,7 +169,7 @@ impl Metrics {
     }
 
     /// Records the size of the results cache and its evictions.
-    pub fn cache_holds(&self, bytes: usize, evicted: u64) {
+    pub fn record_cache_size(&self, bytes: usize, evicted: u64) {
         self.cache_bytes.set(bytes as i64);
         self.cache_evicted.inc_by(evicted);
     }

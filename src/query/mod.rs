@@ -51,13 +51,13 @@ pub mod stored;
 #[cfg(test)]
 mod tests;
 
-pub use active::{Active, ActiveQueries, Job, QueryId, QueryKind};
+pub use active::{ActiveQueries, ActiveQuery, QueryId, QueryJob, QueryKind};
 pub use batch::QueryBatch;
-pub use frontend::{Answered, Queries, QueryError, QueryOptions, QueryRequest, parse_options};
-pub use job::Done;
-pub use leaf::Leaf;
+pub use frontend::{Queries, QueryError, QueryOptions, QueryOutput, QueryRequest, parse_options};
+pub use job::JobOutput;
+pub use leaf::Querier;
 pub use metrics::Metrics;
-pub use newest::Newest;
+pub use newest::NewestSample;
 pub use read::ReadQuery;
-pub use remote::Remote;
+pub use remote::RemoteHeads;
 pub use serve::HeadServer;

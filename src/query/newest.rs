@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::active::Job;
-use super::budget::Steps;
+use super::active::QueryJob;
+use super::budget::BatchedCharge;
 use super::frontend::Queries;
-use super::job::Done;
+use super::job::JobOutput;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, Sight, TimeRange, is_stale};
 use crate::promql::exec::column::Sample;
@@ -18,7 +18,7 @@ use crate::promql::source::{SampleCursor, SelectRequest, Source};
 
 /// The newest sample of a series.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Newest {
+pub struct NewestSample {
     pub labels: Labels,
     /// Timestamp in milliseconds.
     pub t: i64,
@@ -27,28 +27,35 @@ pub struct Newest {
 
 impl Queries {
     /// Returns the newest sample within the lookback before `now` for each series that matches any selector.
-    pub async fn newest(&self, job: Job, selectors: Vec<Vec<Matcher>>, now: i64) -> Result<Done<Vec<Newest>>, Error> {
+    pub async fn newest(
+        &self,
+        job: QueryJob,
+        selectors: Vec<Vec<Matcher>>,
+        now: i64,
+    ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
         let sight = Sight::newest(TimeRange::new(start, now));
-        self.job(job, None, move |leaf, active, runtime| {
-            let source = leaf.source(active);
-            let mut found: BTreeMap<(String, Labels), Newest> = BTreeMap::new();
+        self.job(job, None, move |querier, active, runtime| {
+            let source = querier.source(active);
+            let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();
             let mut columns = Columns::default();
-            let mut steps = Steps::new(&active.budget);
+            let mut charges = BatchedCharge::new(&active.budget);
             for matchers in selectors {
                 let set = runtime.block_on(source.select(&SelectRequest { matchers, sight }))?;
-                active.spend(|s| s.series += set.series.len() as u64);
+                active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
                     let Some((t, sample)) = last_of(series.cursor.as_mut(), &mut columns)? else { continue };
                     let labels = series.labels;
-                    steps.charge((2 * size_of::<Newest>() + 2 * labels.heap_bytes()) as u64)?;
-                    active.spend(|s| s.samples += 1);
-                    found.insert((labels.metric().to_owned(), labels.clone()), Newest { labels, t, sample });
+                    charges.charge((2 * size_of::<NewestSample>() + 2 * labels.heap_bytes()) as u64)?;
+                    active.record_cost(|s| s.samples += 1);
+                    found.insert((labels.metric().to_owned(), labels.clone()), NewestSample { labels, t, sample });
                 }
             }
-            drop(steps);
-            let found: Vec<Newest> = found.into_values().collect();
-            active.budget.settle(found.iter().map(|n| (size_of::<Newest>() + n.labels.heap_bytes()) as u64).sum());
+            drop(charges);
+            let found: Vec<NewestSample> = found.into_values().collect();
+            active
+                .budget
+                .set_held(found.iter().map(|n| (size_of::<NewestSample>() + n.labels.heap_bytes()) as u64).sum());
             Ok(found)
         })
         .await

@@ -53,12 +53,12 @@ pub(super) fn only_map(state: &meta::State) -> Option<ShardMap> {
 }
 
 /// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
-pub(super) struct Numbering {
+pub(super) struct Partitioner {
     map: Option<ShardMap>,
     seed: u64,
 }
 
-impl Numbering {
+impl Partitioner {
     pub(super) fn new(map: Option<ShardMap>, tenant: &TenantId) -> Self {
         Self { map, seed: tenant_seed(tenant.as_str()) }
     }

@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 
-use super::heads::Ask;
-use crate::head::{RestoreError, Want};
+use super::heads::HeadQuery;
+use crate::head::{HeadPartKind, RestoreError};
 use crate::model::{MatchOp, Matcher, TenantId, TimeRange};
 use crate::peers::MESSAGE_BYTES;
 use crate::proto::v1::label_matcher::Op;
@@ -18,11 +18,11 @@ use crate::proto::v1::{HeadPiece, LabelMatcher, ReadHeadRequest};
 use crate::raft::GroupId;
 
 /// This zstd level already shrinks labels to a tenth, at network speed.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 
 /// The reason a piece cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Malformed {
+pub(super) enum MalformedPiece {
     /// The declared size exceeds the message size limit.
     #[error("a piece of {0} bytes exceeds the message size limit")]
     TooLarge(u32),
@@ -38,32 +38,32 @@ pub(super) enum Malformed {
 }
 
 /// Encodes a head query for a caller with `max_bytes` of budget left.
-pub(super) fn request_of(group: GroupId, ask: Ask<'_>, max_bytes: u64) -> ReadHeadRequest {
-    let (want, name) = match ask.want {
-        Want::Samples => (WantWire::Samples, ""),
-        Want::Labels => (WantWire::Labels, ""),
-        Want::Names => (WantWire::Names, ""),
-        Want::Values(name) => (WantWire::Values, name),
-        Want::Exemplars => (WantWire::Exemplars, ""),
-        Want::Counts => (WantWire::Counts, ""),
-        Want::Metadata(Some(metric)) => (WantWire::MetadataOf, metric),
-        Want::Metadata(None) => (WantWire::Metadata, ""),
-        Want::Tenant => (WantWire::Tenant, ""),
+pub(super) fn request_of(group: GroupId, query: HeadQuery<'_>, max_bytes: u64) -> ReadHeadRequest {
+    let (want, name) = match query.want {
+        HeadPartKind::Samples => (WantWire::Samples, ""),
+        HeadPartKind::Labels => (WantWire::Labels, ""),
+        HeadPartKind::Names => (WantWire::Names, ""),
+        HeadPartKind::Values(name) => (WantWire::Values, name),
+        HeadPartKind::Exemplars => (WantWire::Exemplars, ""),
+        HeadPartKind::Counts => (WantWire::Counts, ""),
+        HeadPartKind::Metadata(Some(metric)) => (WantWire::MetadataOf, metric),
+        HeadPartKind::Metadata(None) => (WantWire::Metadata, ""),
+        HeadPartKind::Tenant => (WantWire::Tenant, ""),
     };
     ReadHeadRequest {
         group: group.0,
-        tenant: ask.tenant.as_str().to_owned(),
+        tenant: query.tenant.as_str().to_owned(),
         want: want.into(),
         name: name.to_owned(),
-        matchers: ask.matchers.iter().map(matcher_to_wire).collect(),
-        start: ask.range.start,
-        end: ask.range.end,
+        matchers: query.matchers.iter().map(matcher_to_wire).collect(),
+        start: query.range.start,
+        end: query.range.end,
         max_bytes,
     }
 }
 
 /// A validated `ReadHeadRequest`.
-pub(super) struct Asked {
+pub(super) struct DecodedHeadQuery {
     pub(super) tenant: TenantId,
     pub(super) matchers: Vec<Matcher>,
     pub(super) range: TimeRange,
@@ -71,7 +71,7 @@ pub(super) struct Asked {
     name: String,
 }
 
-impl Asked {
+impl DecodedHeadQuery {
     pub(super) fn of(request: ReadHeadRequest) -> Result<Self, String> {
         let want =
             WantWire::try_from(request.want).map_err(|_| format!("head read kind {} is unknown", request.want))?;
@@ -81,17 +81,17 @@ impl Asked {
         Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, want, name: request.name })
     }
 
-    pub(super) fn want(&self) -> Want<'_> {
+    pub(super) fn want(&self) -> HeadPartKind<'_> {
         match self.want {
-            WantWire::Samples => Want::Samples,
-            WantWire::Labels => Want::Labels,
-            WantWire::Names => Want::Names,
-            WantWire::Values => Want::Values(&self.name),
-            WantWire::Exemplars => Want::Exemplars,
-            WantWire::Counts => Want::Counts,
-            WantWire::MetadataOf => Want::Metadata(Some(&self.name)),
-            WantWire::Metadata => Want::Metadata(None),
-            WantWire::Tenant => Want::Tenant,
+            WantWire::Samples => HeadPartKind::Samples,
+            WantWire::Labels => HeadPartKind::Labels,
+            WantWire::Names => HeadPartKind::Names,
+            WantWire::Values => HeadPartKind::Values(&self.name),
+            WantWire::Exemplars => HeadPartKind::Exemplars,
+            WantWire::Counts => HeadPartKind::Counts,
+            WantWire::MetadataOf => HeadPartKind::Metadata(Some(&self.name)),
+            WantWire::Metadata => HeadPartKind::Metadata(None),
+            WantWire::Tenant => HeadPartKind::Tenant,
         }
     }
 }
@@ -118,7 +118,7 @@ fn matcher_of(m: &LabelMatcher) -> Result<Matcher, String> {
 
 /// Wraps `data` in a piece, compressed if that saves an eighth.
 pub(super) fn pack(data: Vec<u8>) -> HeadPiece {
-    let (data, raw_bytes) = squeeze(data);
+    let (data, raw_bytes) = compress(data);
     HeadPiece { data, raw_bytes, ..HeadPiece::default() }
 }
 
@@ -128,14 +128,14 @@ pub(super) fn len(piece: &HeadPiece) -> u64 {
 }
 
 /// Inverse of [`pack`].
-pub(super) fn unpack(piece: &HeadPiece) -> Result<Cow<'_, [u8]>, Malformed> {
-    unsqueeze(&piece.data, piece.raw_bytes)
+pub(super) fn unpack(piece: &HeadPiece) -> Result<Cow<'_, [u8]>, MalformedPiece> {
+    decompress(&piece.data, piece.raw_bytes)
 }
 
 /// Compresses `data` if that saves an eighth. Also returns the original length, or 0 if left uncompressed.
-pub(super) fn squeeze(data: Vec<u8>) -> (Bytes, u32) {
+pub(super) fn compress(data: Vec<u8>) -> (Bytes, u32) {
     // If compression fails, send the data uncompressed.
-    let packed = zstd::bulk::compress(&data, LEVEL).ok().filter(|packed| packed.len() < data.len() / 8 * 7);
+    let packed = zstd::bulk::compress(&data, ZSTD_LEVEL).ok().filter(|packed| packed.len() < data.len() / 8 * 7);
     match (packed, u32::try_from(data.len())) {
         (Some(packed), Ok(raw_bytes)) => (packed.into(), raw_bytes),
         _ => (data.into(), 0),
@@ -143,13 +143,13 @@ pub(super) fn squeeze(data: Vec<u8>) -> (Bytes, u32) {
 }
 
 /// Inverse of [`compress`].
-pub(super) fn unsqueeze(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, Malformed> {
+pub(super) fn decompress(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, MalformedPiece> {
     if raw == 0 {
         return Ok(Cow::Borrowed(data));
     }
     if raw as usize > MESSAGE_BYTES {
-        return Err(Malformed::TooLarge(raw));
+        return Err(MalformedPiece::TooLarge(raw));
     }
-    let data = zstd::bulk::decompress(data, raw as usize).map_err(|e| Malformed::Compressed(raw, e))?;
-    if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(Malformed::Length(raw, data.len())) }
+    let data = zstd::bulk::decompress(data, raw as usize).map_err(|e| MalformedPiece::Compressed(raw, e))?;
+    if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(MalformedPiece::Length(raw, data.len())) }
 }

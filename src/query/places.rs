@@ -18,14 +18,14 @@ use crate::error::{Error, Kind};
 use crate::model::TenantId;
 
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct FairSemaphore {
     /// Maximum number of waiters.
     queue: usize,
-    state: Mutex<State>,
+    state: Mutex<SemaphoreState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SemaphoreState {
     free: usize,
     waiting: usize,
     next: u64,
@@ -37,41 +37,42 @@ struct State {
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(super) struct Place(Arc<Places>);
+pub(super) struct FairPermit(Arc<FairSemaphore>);
 
 /// A queued request, which leaves the queue on drop.
-struct Waiting<'a> {
-    places: &'a Places,
+struct PermitWaiter<'a> {
+    permits: &'a FairSemaphore,
     tenant: &'a TenantId,
     number: u64,
     /// Signals that the permit was granted; closed if the waiter was evicted.
     granted: oneshot::Receiver<()>,
 }
 
-impl Places {
+impl FairSemaphore {
     /// Creates a semaphore with `permits` permits and capacity for `queue` waiters.
-    pub(super) fn new(places: usize, queue: usize) -> Arc<Self> {
-        let state = State { free: places, waiting: 0, next: 0, turns: VecDeque::new(), queues: HashMap::new() };
+    pub(super) fn new(permits: usize, queue: usize) -> Arc<Self> {
+        let state =
+            SemaphoreState { free: permits, waiting: 0, next: 0, turns: VecDeque::new(), queues: HashMap::new() };
         Arc::new(Self { queue, state: Mutex::new(state) })
     }
 
     /// Waits for a permit, or fails if the queue is full. Dropping the future leaves the queue.
-    pub(super) async fn take(self: &Arc<Self>, tenant: &TenantId) -> Result<Place, Error> {
-        let Some(mut waiting) = self.enter(tenant)? else { return Ok(Place(Arc::clone(self))) };
+    pub(super) async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
+        let Some(mut waiting) = self.enter(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
         match (&mut waiting.granted).await {
-            Ok(()) => Ok(Place(Arc::clone(self))),
+            Ok(()) => Ok(FairPermit(Arc::clone(self))),
             Err(_) => Err(self.full()),
         }
     }
 
     /// Takes a free permit (`None`) or joins the queue.
-    fn enter<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<Waiting<'a>>, Error> {
+    fn enter<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<PermitWaiter<'a>>, Error> {
         let mut state = self.state.lock();
         if state.free > 0 {
             state.free -= 1;
             return Ok(None);
         }
-        if state.waiting >= self.queue && !state.make_room(tenant) {
+        if state.waiting >= self.queue && !state.evict_waiter(tenant) {
             return Err(self.full());
         }
         let (grant, granted) = oneshot::channel();
@@ -82,18 +83,18 @@ impl Places {
             state.turns.push_back(tenant.clone());
         }
         state.queues.entry(tenant.clone()).or_default().push_back((number, grant));
-        Ok(Some(Waiting { places: self, tenant, number, granted }))
+        Ok(Some(PermitWaiter { permits: self, tenant, number, granted }))
     }
 
     fn full(&self) -> Error {
-        let what = format!("{} queries are queued on this node (query.max_queued): try again later", self.queue);
-        Error::new(Kind::Unavailable, what)
+        let message = format!("{} queries are queued on this node (query.max_queued): try again later", self.queue);
+        Error::new(Kind::Unavailable, message)
     }
 }
 
-impl State {
+impl SemaphoreState {
     /// Hands a released permit to the next waiter.
-    fn pass_on(&mut self) {
+    fn release(&mut self) {
         while let Some(tenant) = self.turns.pop_front() {
             let Some(queue) = self.queues.get_mut(&tenant) else { continue };
             let first = queue.pop_front();
@@ -113,7 +114,7 @@ impl State {
     }
 
     /// Evicts the newest waiter of the tenant with the longest queue, unless `tenant`'s queue would be as long.
-    fn make_room(&mut self, tenant: &TenantId) -> bool {
+    fn evict_waiter(&mut self, tenant: &TenantId) -> bool {
         let own = self.queues.get(tenant).map_or(0, VecDeque::len);
         let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
         let Some(longest) = longest.filter(|(_, queue)| queue.len() > own + 1).map(|(tenant, _)| tenant.clone()) else {
@@ -138,19 +139,19 @@ impl State {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PermitWaiter<'_> {
     fn drop(&mut self) {
-        let mut state = self.places.state.lock();
+        let mut state = self.permits.state.lock();
         // The waiter may have been granted a permit since it was last polled.
         if !state.leave(self.tenant, self.number) && self.granted.try_recv().is_ok() {
-            state.pass_on();
+            state.release();
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for FairPermit {
     fn drop(&mut self) {
-        self.0.state.lock().pass_on();
+        self.0.state.lock().release();
     }
 }
 
@@ -163,21 +164,21 @@ mod tests {
 
     use super::*;
 
-    type Taking = Pin<Box<dyn Future<Output = Result<Place, Error>>>>;
+    type Acquiring = Pin<Box<dyn Future<Output = Result<FairPermit, Error>>>>;
 
     /// Starts acquiring a permit and polls once, so that the request is queued.
-    async fn stand(places: &Arc<Places>, tenant: &str) -> Taking {
-        let (places, tenant) = (Arc::clone(places), TenantId::new(tenant).unwrap());
-        let mut taking: Taking = Box::pin(async move { places.take(&tenant).await });
+    async fn enqueue(permits: &Arc<FairSemaphore>, tenant: &str) -> Acquiring {
+        let (permits, tenant) = (Arc::clone(permits), TenantId::new(tenant).unwrap());
+        let mut taking: Acquiring = Box::pin(async move { permits.acquire(&tenant).await });
         assert!(poll!(&mut taking).is_pending());
         taking
     }
 
     /// Passes one permit through all waiters and returns their names in the order served.
-    async fn order(mut place: Place, mut waiting: Vec<(&'static str, Taking)>) -> Vec<&'static str> {
+    async fn order(mut permit: FairPermit, mut waiting: Vec<(&'static str, Acquiring)>) -> Vec<&'static str> {
         let mut order = Vec::new();
         while !waiting.is_empty() {
-            drop(place);
+            drop(permit);
             let mut next = None;
             for (at, (_, taking)) in waiting.iter_mut().enumerate() {
                 if let std::task::Poll::Ready(taken) = poll!(taking) {
@@ -185,64 +186,64 @@ mod tests {
                 }
             }
             let (at, taken) = next.expect("a released permit goes to a waiter");
-            (place, _) = (taken, order.push(waiting.remove(at).0));
+            (permit, _) = (taken, order.push(waiting.remove(at).0));
         }
-        assert_eq!(place.0.state.lock().free, 0);
+        assert_eq!(permit.0.state.lock().free, 0);
         order
     }
 
-    async fn one_taken(queue: usize) -> (Arc<Places>, Place) {
-        let places = Places::new(1, queue);
-        let place = places.take(&TenantId::anonymous()).await.unwrap();
-        (places, place)
+    async fn one_taken(queue: usize) -> (Arc<FairSemaphore>, FairPermit) {
+        let permits = FairSemaphore::new(1, queue);
+        let permit = permits.acquire(&TenantId::anonymous()).await.unwrap();
+        (permits, permit)
     }
 
-    async fn line(places: &Arc<Places>, names: &[&'static str]) -> Vec<(&'static str, Taking)> {
+    async fn enqueue_all(permits: &Arc<FairSemaphore>, names: &[&'static str]) -> Vec<(&'static str, Acquiring)> {
         let mut waiting = Vec::new();
         for name in names {
-            waiting.push((*name, stand(places, &name[..1]).await));
+            waiting.push((*name, enqueue(permits, &name[..1]).await));
         }
         waiting
     }
 
     #[tokio::test]
-    async fn tenants_take_turns_and_each_ones_first_comes_first() {
-        let (places, place) = one_taken(100).await;
-        let waiting = line(&places, &["a1", "a2", "a3", "a4", "b1", "b2", "c1"]).await;
-        assert_eq!(order(place, waiting).await, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
-        let (places, place) = one_taken(100).await;
-        let waiting = line(&places, &["a1", "a2", "a3"]).await;
-        assert_eq!(order(place, waiting).await, ["a1", "a2", "a3"], "one tenant alone");
+    async fn tenants_are_served_round_robin_and_in_order() {
+        let (permits, permit) = one_taken(100).await;
+        let waiting = enqueue_all(&permits, &["a1", "a2", "a3", "a4", "b1", "b2", "c1"]).await;
+        assert_eq!(order(permit, waiting).await, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
+        let (permits, permit) = one_taken(100).await;
+        let waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
+        assert_eq!(order(permit, waiting).await, ["a1", "a2", "a3"], "one tenant alone");
     }
 
     #[tokio::test]
-    async fn who_stops_waiting_leaves_the_queue_and_a_place_it_had_just_got() {
-        let (places, place) = one_taken(100).await;
-        let mut waiting = line(&places, &["a1", "a2", "b1", "b2"]).await;
+    async fn a_dropped_waiter_leaves_the_queue_and_returns_its_permit() {
+        let (permits, permit) = one_taken(100).await;
+        let mut waiting = enqueue_all(&permits, &["a1", "a2", "b1", "b2"]).await;
         drop(waiting.remove(2));
-        assert_eq!(places.state.lock().waiting, 3);
+        assert_eq!(permits.state.lock().waiting, 3);
         // The permit goes to a1, which is never polled again.
-        drop(place);
+        drop(permit);
         drop(waiting.remove(0));
         let (name, mut taking) = waiting.remove(1);
-        let std::task::Poll::Ready(Ok(place)) = poll!(&mut taking) else { panic!("{name} is next") };
-        assert_eq!(order(place, waiting).await, ["a2"]);
-        let state = places.state.lock();
+        let std::task::Poll::Ready(Ok(permit)) = poll!(&mut taking) else { panic!("{name} is next") };
+        assert_eq!(order(permit, waiting).await, ["a2"]);
+        let state = permits.state.lock();
         assert_eq!((state.free, state.waiting, state.turns.len(), state.queues.len()), (1, 0, 0, 0));
     }
 
     #[tokio::test]
-    async fn a_full_queue_takes_from_whom_has_most_in_it() {
-        let (places, place) = one_taken(3).await;
-        let mut waiting = line(&places, &["a1", "a2", "a3"]).await;
-        let refused = places.take(&TenantId::new("a").unwrap()).await.unwrap_err();
+    async fn a_full_queue_evicts_from_the_busiest_tenant() {
+        let (permits, permit) = one_taken(3).await;
+        let mut waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
+        let refused = permits.acquire(&TenantId::new("a").unwrap()).await.unwrap_err();
         assert_eq!(refused.kind, Kind::Unavailable);
         assert!(refused.message.contains("query.max_queued"), "{refused}");
-        waiting.push(("b1", stand(&places, "b").await));
+        waiting.push(("b1", enqueue(&permits, "b").await));
         let (_, mut last) = waiting.remove(2);
         assert!(matches!(poll!(&mut last), std::task::Poll::Ready(Err(_))));
         drop(last);
-        assert!(places.take(&TenantId::new("b").unwrap()).await.is_err(), "two and one is as even as it gets");
-        assert_eq!(order(place, waiting).await, ["a1", "b1", "a2"]);
+        assert!(permits.acquire(&TenantId::new("b").unwrap()).await.is_err(), "two and one is as even as it gets");
+        assert_eq!(order(permit, waiting).await, ["a1", "b1", "a2"]);
     }
 }

@@ -16,22 +16,22 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::active::{Active, Job};
+use super::active::{ActiveQuery, QueryJob};
 use super::frontend::{Queries, check_length};
-use super::job::Done;
+use super::job::JobOutput;
 use super::leaf::TenantSource;
-use crate::chunk::prometheus::{PrometheusChunk, PrometheusChunks};
+use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 use crate::proto::prometheus as wire;
 
 /// Maximum samples per query in a non-streamed response.
-const MOST_SAMPLES: u64 = 50_000_000;
+const MAX_SAMPLES: u64 = 50_000_000;
 /// A frame is sent once its chunks reach this size.
 const FRAME_BYTES: usize = 1 << 20;
 /// Frames buffered for the client.
-const FRAMES: usize = 2;
+const BUFFERED_FRAMES: usize = 2;
 
 /// One query of a request.
 #[derive(Debug, Clone)]
@@ -42,9 +42,9 @@ pub struct ReadQuery {
 
 impl Queries {
     /// Returns an encoded `ReadResponse`.
-    pub async fn read_samples(&self, job: Job, queries: Vec<ReadQuery>) -> Result<Done<Vec<u8>>, Error> {
-        self.job(job, None, move |leaf, active, runtime| {
-            let (source, mut response) = (leaf.source(active), Vec::new());
+    pub async fn read_samples(&self, job: QueryJob, queries: Vec<ReadQuery>) -> Result<JobOutput<Vec<u8>>, Error> {
+        self.job(job, None, move |querier, active, runtime| {
+            let (source, mut response) = (querier.source(active), Vec::new());
             for query in queries {
                 let found = select(&source, query, active, runtime)?;
                 let result = encode_samples(found, active)?;
@@ -55,19 +55,23 @@ impl Queries {
                 response.extend_from_slice(&result);
                 active.budget.release(result.len() as u64);
             }
-            active.budget.settle(response.len() as u64);
+            active.budget.set_held(response.len() as u64);
             Ok(response)
         })
         .await
     }
 
     /// Streams `ChunkedReadResponse` frames as they are produced. The last item may be an error.
-    pub fn read_chunks(self: &Arc<Self>, job: Job, queries: Vec<ReadQuery>) -> mpsc::Receiver<Result<Bytes, Error>> {
-        let (frames, taken) = mpsc::channel(FRAMES);
+    pub fn read_chunks(
+        self: &Arc<Self>,
+        job: QueryJob,
+        queries: Vec<ReadQuery>,
+    ) -> mpsc::Receiver<Result<Bytes, Error>> {
+        let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let (own, ended) = (Arc::clone(self), frames.clone());
         tokio::spawn(async move {
-            let work = own.job(job, None, move |leaf, active, runtime| {
-                let source = leaf.source(active);
+            let work = own.job(job, None, move |querier, active, runtime| {
+                let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
                     let found = select(&source, query, active, runtime)?;
                     send_chunks(found, index as i64, active, &|frame| send(&frames, frame, active, runtime))
@@ -83,33 +87,33 @@ impl Queries {
                 let _ = ended.send(Err(e)).await;
             }
         });
-        taken
+        receiver
     }
 }
 
-fn select(source: &TenantSource, query: ReadQuery, active: &Active, runtime: &Handle) -> Result<SeriesSet, Error> {
+fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime: &Handle) -> Result<SeriesSet, Error> {
     if query.range.is_empty() {
         return Ok(SeriesSet::default());
     }
     if let Some(range) = active.budget.visible(query.range) {
-        check_length(&source.leaf.config.limits_of(&active.job.tenant), range.start, range.end)?;
+        check_length(&source.querier.config.limits_of(&active.job.tenant), range.start, range.end)?;
     }
     let request = SelectRequest { matchers: query.matchers, sight: query.range.into() };
     let found = runtime.block_on(source.select(&request))?;
-    active.spend(|s| s.series += found.series.len() as u64);
+    active.record_cost(|s| s.series += found.series.len() as u64);
     Ok(found)
 }
 
 /// Calls `each` for every sample of a series with its columns, index and histogram, if any.
 fn for_each(
     cursor: &mut dyn SampleCursor,
-    active: &Active,
+    active: &ActiveQuery,
     columns: &mut Columns,
     mut each: impl FnMut(&Columns, usize, Option<&Histogram>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     while cursor.next(columns)? {
         active.budget.charge(0)?;
-        active.spend(|s| s.samples += columns.len() as u64);
+        active.record_cost(|s| s.samples += columns.len() as u64);
         let mut histograms = columns.histograms.iter().peekable();
         for i in 0..columns.len() {
             let histogram = histograms.next_if(|(at, _)| *at as usize == i).map(|(_, h)| &**h);
@@ -120,15 +124,15 @@ fn for_each(
 }
 
 /// Encodes a `QueryResult`. A series' samples are charged while they are collected and released once encoded.
-fn encode_samples(found: SeriesSet, active: &Active) -> Result<Vec<u8>, Error> {
+fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Error> {
     let (mut out, mut columns, mut samples) = (Vec::new(), Columns::default(), 0);
     for mut series in found.series {
         let mut one = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
         let mut held = 0;
         for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             samples += 1;
-            if samples > MOST_SAMPLES {
-                return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MOST_SAMPLES})")));
+            if samples > MAX_SAMPLES {
+                return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MAX_SAMPLES})")));
             }
             let timestamp = columns.timestamps[i];
             match histogram {
@@ -165,13 +169,13 @@ fn encode_samples(found: SeriesSet, active: &Active) -> Result<Vec<u8>, Error> {
 fn send_chunks(
     found: SeriesSet,
     query_index: i64,
-    active: &Active,
+    active: &ActiveQuery,
     send: &dyn Fn(Bytes) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut columns = Columns::default();
     for mut series in found.series {
         let mut frame = Frame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
-        let mut packer = PrometheusChunks::default();
+        let mut packer = PrometheusEncoder::default();
         for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             let t = columns.timestamps[i];
             let done = match histogram {
@@ -197,7 +201,7 @@ fn send_chunks(
 fn send(
     frames: &mpsc::Sender<Result<Bytes, Error>>,
     frame: Bytes,
-    active: &Active,
+    active: &ActiveQuery,
     runtime: &Handle,
 ) -> Result<(), Error> {
     let gone = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");

@@ -19,8 +19,8 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
 use super::budget::QueryBudget;
-use super::heads::Ask;
-use super::majorities::Majorities;
+use super::heads::HeadQuery;
+use super::majorities::QuorumWatcher;
 use super::pieces::{self, request_of};
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
@@ -32,50 +32,50 @@ use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
-const PAUSES_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
+const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
 /// After this long, no round beyond the second starts: a reachable node that cannot read may be slow to fail.
-const SEARCH: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting query checks for cancellation.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polls without a message before moving on to another node: in the first round, and in later rounds. A dead node is
 /// detected sooner, because its connection closes.
-pub(super) const PATIENCE: [u32; 2] = [20, 300];
+pub(super) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
 /// How long a failed node is tried last. A failure takes half a minute to detect if only the node's bucket is
 /// unavailable.
-const AVOIDED: Duration = Duration::from_secs(60);
+const AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// Sends a `ReadHead` request to a node.
-pub type AskNode =
+pub type ReadHeadRpc =
     Arc<dyn Fn(NodeId, ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, PeerError>> + Send + Sync>;
 
 /// Client for the heads on other nodes.
-pub struct Remote {
-    ask: AskNode,
+pub struct RemoteHeads {
+    ask: ReadHeadRpc,
     pauses_ms: &'static [u64],
     clock: Arc<dyn Clock>,
     /// If `None`, reads also wait for shards without a majority.
-    majorities: Option<Majorities>,
+    quorum: Option<QuorumWatcher>,
     /// Time of each node's last failure.
     avoided: Mutex<HashMap<NodeId, Duration>>,
 }
 
 /// A part of a shard's head.
-pub(super) struct Part<'b> {
+pub(super) struct RemotePart<'b> {
     pub(super) group: GroupId,
     pub(super) flushed: u64,
     pub(super) table_version: Option<u64>,
     pub(super) sealed: bool,
     pub(super) head: Head,
-    _held: Held<'b>,
+    _held: ChargeGuard<'b>,
 }
 
 /// Bytes charged until this is dropped.
-pub(super) struct Held<'b> {
+pub(super) struct ChargeGuard<'b> {
     budget: &'b QueryBudget,
     bytes: u64,
 }
 
-impl<'b> Held<'b> {
+impl<'b> ChargeGuard<'b> {
     pub(super) fn new(budget: &'b QueryBudget) -> Self {
         Self { budget, bytes: 0 }
     }
@@ -97,51 +97,51 @@ impl<'b> Held<'b> {
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for ChargeGuard<'_> {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
     }
 }
 
 /// The reason a request to a node failed.
-pub(super) enum Refused {
+pub(super) enum RemoteReadError {
     /// Another node may succeed.
-    Elsewhere(Error),
+    Retryable(Error),
     /// Every node would fail the same way.
-    Everywhere(Error),
+    Fatal(Error),
 }
 
-impl Remote {
-    pub fn new(ask: AskNode, clock: Arc<dyn Clock>) -> Self {
-        Self { ask, pauses_ms: &PAUSES_MS, clock, majorities: None, avoided: Mutex::default() }
+impl RemoteHeads {
+    pub fn new(ask: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
+        Self { ask, pauses_ms: &BACKOFF_MS, clock, quorum: None, avoided: Mutex::default() }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.
     pub fn watching(self, meta: meta::Client) -> Self {
-        Self { majorities: Some(Majorities::new(meta)), ..self }
+        Self { quorum: Some(QuorumWatcher::new(meta)), ..self }
     }
 
     /// Awaits `reading`, and probes the nodes meanwhile if it is slow.
     pub(super) async fn while_watched<T>(&self, reading: impl Future<Output = T>) -> T {
-        let Some(majorities) = &self.majorities else { return reading.await };
+        let Some(quorum) = &self.quorum else { return reading.await };
         tokio::select! {
             biased;
             read = reading => read,
-            never = majorities.watch() => match never {},
+            never = quorum.watch() => match never {},
         }
     }
 
     /// Awaits `reading`, but fails if one of `groups` loses its majority first.
-    pub(super) async fn unless_lost<T>(
+    pub(super) async fn unless_quorum_lost<T>(
         &self,
         groups: &[GroupId],
         reading: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let Some(majorities) = &self.majorities else { return reading.await };
+        let Some(quorum) = &self.quorum else { return reading.await };
         tokio::select! {
             biased;
             read = reading => read,
-            lost = majorities.lost(groups) => Err(lost),
+            lost = quorum.lost(groups) => Err(lost),
         }
     }
 
@@ -158,12 +158,12 @@ impl Remote {
     /// The nodes that are currently tried last.
     pub(super) fn avoided(&self) -> BTreeSet<NodeId> {
         let (now, mut avoided) = (self.clock.monotonic(), self.avoided.lock());
-        avoided.retain(|_, since| now.saturating_sub(*since) < AVOIDED);
+        avoided.retain(|_, since| now.saturating_sub(*since) < AVOID_DURATION);
         avoided.keys().copied().collect()
     }
 
     /// Like [`nodes_of`], with avoided nodes last.
-    fn in_turn(&self, state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
+    fn candidates(&self, state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
         let (mut nodes, avoided) = (nodes_of(state, group, all), self.avoided());
         nodes.sort_by_key(|node| avoided.contains(node));
         nodes
@@ -174,15 +174,15 @@ impl Remote {
     pub(super) async fn parts<'b>(
         &self,
         groups: Vec<GroupId>,
-        ask: Ask<'_>,
+        query: HeadQuery<'_>,
         budget: &'b QueryBudget,
         meta: &Views,
-        may_lack: impl Fn(&Error) -> bool,
-    ) -> Result<Vec<Part<'b>>, Error> {
-        let may_lack = &may_lack;
+        may_skip: impl Fn(&Error) -> bool,
+    ) -> Result<Vec<RemotePart<'b>>, Error> {
+        let may_skip = &may_skip;
         let part = |group| async move {
-            match self.unless_lost(&[group], self.part(group, ask, budget, meta)).await {
-                Err(e) if may_lack(&e) => Ok(None),
+            match self.unless_quorum_lost(&[group], self.part(group, query, budget, meta)).await {
+                Err(e) if may_skip(&e) => Ok(None),
                 part => part.map(Some),
             }
         };
@@ -192,20 +192,20 @@ impl Remote {
     async fn part<'b>(
         &self,
         group: GroupId,
-        ask: Ask<'_>,
+        query: HeadQuery<'_>,
         budget: &'b QueryBudget,
         meta: &Views,
-    ) -> Result<Part<'b>, Error> {
-        let (mut last, until) = (None, self.clock.monotonic() + SEARCH);
+    ) -> Result<RemotePart<'b>, Error> {
+        let (mut last, until) = (None, self.clock.monotonic() + RETRY_TIMEOUT);
         for (round, pause) in self.pauses_ms.iter().copied().map(Some).chain([None]).enumerate() {
             // The placement may have changed since the last round.
             let state = meta.current();
-            for node in self.in_turn(&state, group, round > 0) {
+            for node in self.candidates(&state, group, round > 0) {
                 budget.check()?;
-                match self.part_of((node, group), ask, budget, PATIENCE[round.min(1)]).await {
+                match self.part_of((node, group), query, budget, MAX_IDLE_POLLS[round.min(1)]).await {
                     Ok(part) => return Ok(part),
-                    Err(Refused::Everywhere(e)) => return Err(e),
-                    Err(Refused::Elsewhere(e)) => {
+                    Err(RemoteReadError::Fatal(e)) => return Err(e),
+                    Err(RemoteReadError::Retryable(e)) => {
                         tracing::debug!(%group, %node, error = %e, "remote head read failed");
                         // A node that lacks this replica may still serve other shards.
                         if e.kind != Kind::NotFound {
@@ -216,45 +216,46 @@ impl Remote {
                 }
             }
             // Always run the second round, which has a longer idle timeout.
-            let goes_on = round == 0 || self.clock.monotonic() < until;
-            let Some(pause) = pause.filter(|_| goes_on) else { break };
+            let should_retry = round == 0 || self.clock.monotonic() < until;
+            let Some(pause) = pause.filter(|_| should_retry) else { break };
             sleep(Duration::from_millis(pause), budget).await?;
         }
-        let why = last.unwrap_or_else(|| "no node has a replica".to_owned());
-        Err(Error::new(Kind::Unavailable, format!("{} cannot be read: {why}", group.name())))
+        let reason = last.unwrap_or_else(|| "no node has a replica".to_owned());
+        Err(Error::new(Kind::Unavailable, format!("{} cannot be read: {reason}", group.name())))
     }
 
     async fn part_of<'b>(
         &self,
         (node, group): (NodeId, GroupId),
-        ask: Ask<'_>,
+        query: HeadQuery<'_>,
         budget: &'b QueryBudget,
-        patience: u32,
-    ) -> Result<Part<'b>, Refused> {
-        let mut pieces = (self.ask)(node, request_of(group, ask, budget.left()));
-        let mut held = Held::new(budget);
+        max_polls: u32,
+    ) -> Result<RemotePart<'b>, RemoteReadError> {
+        let mut pieces = (self.ask)(node, request_of(group, query, budget.remaining()));
+        let mut held = ChargeGuard::new(budget);
         let mut reader = PartReader::default();
         let mut floors: Option<HeadFloors> = None;
-        let elsewhere = |kind, why: &str| Refused::Elsewhere(Error::new(kind, why));
-        while let Some(piece) = next(&mut pieces, budget, patience).await? {
-            let piece = piece.map_err(|e| elsewhere(e.kind(), &e.reason()))?;
+        let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
+        while let Some(piece) = next(&mut pieces, budget, max_polls).await? {
+            let piece = piece.map_err(|e| retryable(e.kind(), &e.reason()))?;
             if let Some(failure) = piece.failure {
-                return Err(refused(node, group, &failure));
+                return Err(classify_failure(node, group, &failure));
             }
             floors = floors.or(piece.floors);
-            held.charge(pieces::len(&piece)).map_err(Refused::Everywhere)?;
-            let taken = pieces::unpack(&piece).and_then(|data| reader.read(&data).map_err(pieces::Malformed::Part));
+            held.charge(pieces::len(&piece)).map_err(RemoteReadError::Fatal)?;
+            let taken =
+                pieces::unpack(&piece).and_then(|data| reader.read(&data).map_err(pieces::MalformedPiece::Part));
             taken.map_err(|e| {
-                let what = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
-                Refused::Everywhere(Error::new(Kind::Corrupt, what))
+                let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
+                RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
             })?;
             // A decoded head is larger than its wire form; the difference is known only now.
-            held.charge((reader.bytes() as u64).saturating_sub(held.bytes)).map_err(Refused::Everywhere)?;
+            held.charge((reader.bytes() as u64).saturating_sub(held.bytes)).map_err(RemoteReadError::Fatal)?;
         }
-        let early = || elsewhere(Kind::Unavailable, "the stream ended in the middle of the response");
+        let early = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(early)?;
         let HeadFloors { flushed, table_version, sealed } = floors;
-        Ok(Part { group, flushed, table_version, sealed, head, _held: held })
+        Ok(RemotePart { group, flushed, table_version, sealed, head, _held: held })
     }
 }
 
@@ -262,16 +263,16 @@ impl Remote {
 pub(super) async fn next<T>(
     pieces: &mut BoxStream<'static, Result<T, PeerError>>,
     budget: &QueryBudget,
-    patience: u32,
-) -> Result<Option<Result<T, PeerError>>, Refused> {
-    for _ in 0..patience {
-        budget.check().map_err(Refused::Everywhere)?;
-        if let Ok(piece) = tokio::time::timeout(LOOK, pieces.next()).await {
+    max_polls: u32,
+) -> Result<Option<Result<T, PeerError>>, RemoteReadError> {
+    for _ in 0..max_polls {
+        budget.check().map_err(RemoteReadError::Fatal)?;
+        if let Ok(piece) = tokio::time::timeout(POLL_INTERVAL, pieces.next()).await {
             return Ok(piece);
         }
     }
-    let silence = LOOK * patience;
-    Err(Refused::Elsewhere(Error::new(Kind::Unavailable, format!("no response for {silence:?}"))))
+    let silence = POLL_INTERVAL * max_polls;
+    Err(RemoteReadError::Retryable(Error::new(Kind::Unavailable, format!("no response for {silence:?}"))))
 }
 
 /// Returns the nodes in a group's placement, rotated by group id to spread load. With `all` the other nodes follow,
@@ -292,7 +293,7 @@ async fn sleep(all: Duration, budget: &QueryBudget) -> Result<(), Error> {
     let mut left = all;
     while !left.is_zero() {
         budget.check()?;
-        let step = left.min(LOOK);
+        let step = left.min(POLL_INTERVAL);
         tokio::time::sleep(step).await;
         left -= step;
     }
@@ -300,21 +301,21 @@ async fn sleep(all: Duration, budget: &QueryBudget) -> Result<(), Error> {
 }
 
 /// Classifies a failure by whether another node is worth trying.
-fn refused(node: NodeId, group: GroupId, failure: &crate::proto::v1::Failure) -> Refused {
+fn classify_failure(node: NodeId, group: GroupId, failure: &crate::proto::v1::Failure) -> RemoteReadError {
     use crate::proto::v1::failure::Kind as Wire;
     let error = |kind| Error::new(kind, failure.message.clone());
     match failure.kind() {
-        Wire::NotFound => Refused::Elsewhere(error(Kind::NotFound)),
+        Wire::NotFound => RemoteReadError::Retryable(error(Kind::NotFound)),
         // An internal error, such as a failing disk, affects only that node.
         Wire::Unavailable | Wire::NotLeader | Wire::Unknown | Wire::Internal => {
-            Refused::Elsewhere(error(Kind::Unavailable))
+            RemoteReadError::Retryable(error(Kind::Unavailable))
         }
         // A limit error concerns this query or that node, not a replica.
-        Wire::Limited => Refused::Everywhere(Error::new(Kind::Limited, failure.message.clone())),
+        Wire::Limited => RemoteReadError::Fatal(Error::new(Kind::Limited, failure.message.clone())),
         // This node built the request, so a rejection is an internal error.
         Wire::Invalid | Wire::StaleEpoch => {
-            let what = format!("node {node} refuses to read {}: {}", group.name(), failure.message);
-            Refused::Everywhere(Error::new(Kind::Internal, what))
+            let message = format!("node {node} refuses to read {}: {}", group.name(), failure.message);
+            RemoteReadError::Fatal(Error::new(Kind::Internal, message))
         }
     }
 }
@@ -327,17 +328,17 @@ mod tests {
     use crate::raft::ReplicaId;
 
     #[test]
-    fn a_node_that_was_of_no_use_is_asked_last_for_a_while() {
+    fn a_failed_node_is_tried_last_for_a_while() {
         let clock = Arc::new(ManualClock::at(0));
-        let remote = Remote::new(Arc::new(|_, _| futures::stream::empty().boxed()), Arc::clone(&clock) as _);
+        let remote = RemoteHeads::new(Arc::new(|_, _| futures::stream::empty().boxed()), Arc::clone(&clock) as _);
         let replicas = (1..=3).map(|n| (ReplicaId(n), NodeId(n))).collect();
         let (group, mut state) = (GroupId(3), meta::State::default());
         state.groups.insert(group, Placement { replicas, ..Placement::default() });
-        let asked = || remote.in_turn(&state, group, false).iter().map(|node| node.0).collect::<Vec<_>>();
-        assert_eq!(asked(), [1, 2, 3]);
+        let order = || remote.candidates(&state, group, false).iter().map(|node| node.0).collect::<Vec<_>>();
+        assert_eq!(order(), [1, 2, 3]);
         remote.avoid(NodeId(1));
-        assert_eq!(asked(), [2, 3, 1]);
-        clock.set(AVOIDED.as_millis() as i64);
-        assert_eq!(asked(), [1, 2, 3]);
+        assert_eq!(order(), [2, 3, 1]);
+        clock.set(AVOID_DURATION.as_millis() as i64);
+        assert_eq!(order(), [1, 2, 3]);
     }
 }

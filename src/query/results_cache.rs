@@ -22,39 +22,39 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::active::Active;
+use super::active::ActiveQuery;
 use super::frontend::QueryError;
-use super::metrics::{Metrics, Outcome};
-use super::settled::{History, Settled};
+use super::metrics::{CacheOutcome, Metrics};
+use super::settled::{HistoryVersion, Settled};
 use crate::model::{StepGrid, TenantId};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::{QueryResult, QueryStats, QueryValue, RangeSeries};
-use cover::{Run, Usable, cover};
-use extent::{Extent, Part, Raster, Said, Steps, join};
+use cover::{StepRun, UsableSteps, cover};
+use extent::{Extent, ExtentAnnotations, SeriesSlice, StepAlignment, StepRange, join};
 use lru::Lru;
 
 /// Maximum steps per extent, the same as the HTTP API's limit per query.
-const MOST_STEPS: i64 = 11_000;
+const MAX_STEPS: i64 = 11_000;
 /// Maximum extents per key.
-const MOST_EXTENTS: usize = 8;
+const MAX_EXTENTS: usize = 8;
 /// One key may use the cache's capacity divided by this.
-const SHARE: usize = 4;
+const KEY_CAPACITY_DIVISOR: usize = 4;
 
 /// Identifies queries that can share steps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Key {
+pub struct ResultsKey {
     pub tenant: TenantId,
     /// The query in canonical form.
     pub query: Box<str>,
-    pub raster: Raster,
+    pub alignment: StepAlignment,
     /// How far back instant selectors look, milliseconds.
     pub lookback: i64,
     /// The tenant's series limit: under a different limit the query might fail.
-    pub most_series: u64,
+    pub max_series: u64,
 }
 
-impl Key {
+impl ResultsKey {
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.tenant.as_str().len() + self.query.len()
     }
@@ -62,8 +62,8 @@ impl Key {
 
 /// A cacheable range query.
 #[derive(Debug)]
-pub struct Asked {
-    pub key: Key,
+pub struct CacheRequest {
+    pub key: ResultsKey,
     /// The query as the client wrote it.
     pub text: Arc<str>,
     /// Has at least two steps.
@@ -72,29 +72,29 @@ pub struct Asked {
     pub reach: i64,
 }
 
-impl Asked {
-    fn steps(&self) -> Steps {
-        self.key.raster.steps(self.grid)
+impl CacheRequest {
+    fn steps(&self) -> StepRange {
+        self.key.alignment.steps(self.grid)
     }
 
     /// The number of the last step that is settled.
     fn settled(&self, settled: Settled) -> i64 {
-        self.key.raster.number(settled.until.saturating_sub(self.reach))
+        self.key.alignment.number(settled.until.saturating_sub(self.reach))
     }
 
-    fn times(&self, steps: Steps) -> (i64, i64) {
-        (self.key.raster.time(steps.first), self.key.raster.time(steps.last))
+    fn times(&self, steps: StepRange) -> (i64, i64) {
+        (self.key.alignment.time(steps.first), self.key.alignment.time(steps.last))
     }
 }
 
 #[derive(Debug)]
-struct Kept {
-    history: History,
+struct CachedExtents {
+    history: HistoryVersion,
     extents: Vec<Arc<Extent>>,
 }
 
 pub struct ResultsCache {
-    kept: Mutex<Lru<Key, Arc<Kept>>>,
+    cached: Mutex<Lru<ResultsKey, Arc<CachedExtents>>>,
     metrics: Metrics,
 }
 
@@ -104,109 +104,110 @@ pub type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> +
 impl ResultsCache {
     /// An empty cache for `capacity` bytes.
     pub fn new(capacity: usize, metrics: Metrics) -> Self {
-        Self { kept: Mutex::new(Lru::new(capacity)), metrics }
+        Self { cached: Mutex::new(Lru::new(capacity)), metrics }
     }
 
     /// Runs a query: evaluates the missing steps and caches the settled ones. `settled` must have been read beforehand.
-    pub fn answer(
+    pub fn get_or_evaluate(
         &self,
-        asked: &Asked,
+        request: &CacheRequest,
         settled: Settled,
-        active: &Active,
+        active: &ActiveQuery,
         evaluate: &mut Evaluate<'_>,
     ) -> Result<QueryResult, QueryError> {
-        let kept = self.kept.lock().get(&asked.key).filter(|kept| kept.history == settled.history);
-        let extents = kept.as_ref().map_or(&[][..], |kept| &kept.extents);
-        let runs = cover(asked.steps(), &usable(asked, settled, extents));
+        let cached = self.cached.lock().get(&request.key).filter(|cached| cached.history == settled.history);
+        let extents = cached.as_ref().map_or(&[][..], |cached| &cached.extents);
+        let runs = cover(request.steps(), &usable(request, settled, extents));
         if runs.iter().any(|run| run.from.is_some())
-            && let Some(result) = put_together(asked, extents, &runs, active, evaluate)?
+            && let Some(result) = assemble(request, extents, &runs, active, evaluate)?
         {
             let missed = runs.iter().filter(|run| run.from.is_none());
-            let outcome = if missed.clone().count() > 0 { Outcome::Partial } else { Outcome::Hit };
+            let outcome = if missed.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
             self.metrics.cached(outcome);
-            let until = asked.settled(settled);
+            let until = request.settled(settled);
             if missed.clone().any(|run| run.steps.first <= until) {
-                self.keep(asked, settled, &result);
+                self.store(request, settled, &result);
             }
             return Ok(result);
         }
-        self.metrics.cached(Outcome::Miss);
-        let result = evaluate(asked.grid)?;
-        self.keep(asked, settled, &result);
+        self.metrics.cached(CacheOutcome::Miss);
+        let result = evaluate(request.grid)?;
+        self.store(request, settled, &result);
         Ok(result)
     }
 
     /// Caches the settled steps of a result.
-    fn keep(&self, asked: &Asked, settled: Settled, result: &QueryResult) {
+    fn store(&self, request: &CacheRequest, settled: Settled, result: &QueryResult) {
         let QueryValue::Matrix(series) = &result.value else { return };
-        let all = asked.steps();
-        let steps = Steps { last: all.last.min(asked.settled(settled)), ..all };
-        let said = !result.annotations.is_empty();
+        let all = request.steps();
+        let steps = StepRange { last: all.last.min(request.settled(settled)), ..all };
+        let annotated = !result.annotations.is_empty();
         // Annotations are not tied to steps, so an annotated result is cached entirely or not at all.
-        if result.stats.entangled || steps.count() < 2 || (said && steps != all) {
+        if result.stats.entangled || steps.count() < 2 || (annotated && steps != all) {
             return;
         }
-        let limit = (self.kept.lock().capacity() / SHARE).saturating_sub(asked.key.bytes());
-        let part = Part { series, times: asked.times(steps) };
+        let limit = (self.cached.lock().capacity() / KEY_CAPACITY_DIVISOR).saturating_sub(request.key.bytes());
+        let part = SeriesSlice { series, times: request.times(steps) };
         if part.bytes() > limit {
             return;
         }
-        let said = said.then(|| Said { annotations: result.annotations.clone(), text: Arc::clone(&asked.text) });
-        let new = Arc::new(Extent { steps, series: join(&[part]), said });
+        let annotated = annotated
+            .then(|| ExtentAnnotations { annotations: result.annotations.clone(), text: Arc::clone(&request.text) });
+        let new = Arc::new(Extent { steps, series: join(&[part]), annotated });
         if new.bytes() > limit {
             return;
         }
-        let before = self.kept.lock().get(&asked.key).filter(|kept| kept.history == settled.history);
-        let extents = with_new(asked, before.as_ref().map_or(&[], |kept| &kept.extents), new, limit);
-        let bytes = asked.key.bytes() + extents.iter().map(|e| e.bytes()).sum::<usize>();
-        let kept = Arc::new(Kept { history: settled.history, extents });
-        let (gone, evicted, held) = {
-            let mut lru = self.kept.lock();
-            let (gone, evicted) = lru.insert(asked.key.clone(), kept, bytes);
-            (gone, evicted, lru.bytes())
+        let before = self.cached.lock().get(&request.key).filter(|cached| cached.history == settled.history);
+        let extents = add_extent(request, before.as_ref().map_or(&[], |cached| &cached.extents), new, limit);
+        let bytes = request.key.bytes() + extents.iter().map(|e| e.bytes()).sum::<usize>();
+        let cached = Arc::new(CachedExtents { history: settled.history, extents });
+        let (removed, evicted, held) = {
+            let mut lru = self.cached.lock();
+            let (removed, evicted) = lru.insert(request.key.clone(), cached, bytes);
+            (removed, evicted, lru.bytes())
         };
-        drop(gone);
-        self.metrics.cache_holds(held, evicted);
+        drop(removed);
+        self.metrics.record_cache_size(held, evicted);
     }
 }
 
 /// Returns the steps of each extent that the query may use now.
-fn usable(asked: &Asked, settled: Settled, extents: &[Arc<Extent>]) -> Vec<Usable> {
-    let (all, until) = (asked.steps(), asked.settled(settled));
+fn usable(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> Vec<UsableSteps> {
+    let (all, until) = (request.steps(), request.settled(settled));
     let of = |(at, extent): (usize, &Arc<Extent>)| {
-        let settled = Steps { last: extent.steps.last.min(until), ..extent.steps };
-        let fits = match &extent.said {
+        let settled = StepRange { last: extent.steps.last.min(until), ..extent.steps };
+        let fits = match &extent.annotated {
             // Annotation positions refer to the exact query text.
-            Some(said) => said.text == asked.text && all.contains(extent.steps) && settled == extent.steps,
+            Some(annotated) => annotated.text == request.text && all.contains(extent.steps) && settled == extent.steps,
             None => !settled.clip(all).is_empty(),
         };
-        fits.then_some(Usable { extent: at, steps: settled, whole: extent.said.is_some() })
+        fits.then_some(UsableSteps { extent: at, steps: settled, indivisible: extent.annotated.is_some() })
     };
     extents.iter().enumerate().filter_map(of).collect()
 }
 
 /// Assembles the result from extents and evaluated gaps. Returns `None` if the full range must be evaluated instead.
-fn put_together(
-    asked: &Asked,
+fn assemble(
+    request: &CacheRequest,
     extents: &[Arc<Extent>],
-    runs: &[Run],
-    active: &Active,
+    runs: &[StepRun],
+    active: &ActiveQuery,
     evaluate: &mut Evaluate<'_>,
 ) -> Result<Option<QueryResult>, QueryError> {
     let mut evaluated: Vec<Option<Vec<RangeSeries>>> = Vec::with_capacity(runs.len());
     let (mut annotations, mut stats) = (Annotations::default(), QueryStats::default());
-    let mut from_here = 0;
+    let mut cached_steps = 0;
     for run in runs {
-        let said = match run.from {
+        let run_annotations = match run.from {
             Some(from) => {
                 let extent = &extents[from];
-                let part = Part { series: &extent.series, times: asked.times(run.steps) };
+                let part = SeriesSlice { series: &extent.series, times: request.times(run.steps) };
                 active.budget.charge(part.bytes() as u64).map_err(EvalError::Storage)?;
-                from_here += run.steps.count() as u64;
+                cached_steps += run.steps.count() as u64;
                 evaluated.push(None);
-                extent.said.as_ref().map(|said| said.annotations.clone()).unwrap_or_default()
+                extent.annotated.as_ref().map(|run_annotations| run_annotations.annotations.clone()).unwrap_or_default()
             }
-            None => match evaluate(asked.key.raster.grid(run.steps)) {
+            None => match evaluate(request.key.alignment.grid(run.steps)) {
                 Ok(QueryResult { value: QueryValue::Matrix(series), annotations, stats: of_run })
                     if !of_run.entangled =>
                 {
@@ -221,36 +222,36 @@ fn put_together(
                 _ => return Ok(None),
             },
         };
-        if !annotations.agrees(&said) {
+        if !annotations.agrees(&run_annotations) {
             return Ok(None);
         }
-        annotations.merge(said);
+        annotations.merge(run_annotations);
     }
     let parts = runs.iter().zip(&evaluated).map(|(run, evaluated)| {
-        let kept = run.from.map_or(&[][..], |from| &extents[from].series);
-        Part { series: evaluated.as_deref().unwrap_or(kept), times: asked.times(run.steps) }
+        let cached = run.from.map_or(&[][..], |from| &extents[from].series);
+        SeriesSlice { series: evaluated.as_deref().unwrap_or(cached), times: request.times(run.steps) }
     });
-    let parts: Vec<Part<'_>> = parts.collect();
-    active.spend(|spent| spent.cached_steps = from_here);
+    let parts: Vec<SeriesSlice<'_>> = parts.collect();
+    active.record_cost(|spent| spent.cached_steps = cached_steps);
     Ok(Some(QueryResult { value: QueryValue::Matrix(join(&parts)), annotations, stats }))
 }
 
 /// Adds `new`, of at most `limit` bytes, to a key's extents and joins it with those it touches.
-fn with_new(asked: &Asked, before: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
-    let (joined, mut others): (Arc<Extent>, Vec<Arc<Extent>>) = match &new.said {
+fn add_extent(request: &CacheRequest, before: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
+    let (joined, mut others): (Arc<Extent>, Vec<Arc<Extent>>) = match &new.annotated {
         // Annotations cover the exact extent, so it is not joined. Equal steps can only come from a concurrent query.
         Some(_) => (Arc::clone(&new), before.iter().filter(|e| e.steps != new.steps).cloned().collect()),
         None => {
-            let touches = |e: &&Arc<Extent>| e.said.is_none() && e.steps.touches(new.steps);
+            let touches = |e: &&Arc<Extent>| e.annotated.is_none() && e.steps.touches(new.steps);
             let (near, far): (Vec<_>, Vec<_>) = before.iter().partition(touches);
-            (Arc::new(joined(asked, &new, &near)), far.into_iter().cloned().collect())
+            (Arc::new(joined(request, &new, &near)), far.into_iter().cloned().collect())
         }
     };
     let joined = if joined.bytes() > limit { new } else { joined };
     let mut bytes = joined.bytes();
     // Prefer the longest extents.
     others.sort_by_key(|e| std::cmp::Reverse(e.steps.count()));
-    others.truncate(MOST_EXTENTS - 1);
+    others.truncate(MAX_EXTENTS - 1);
     others.retain(|e| {
         let fits = bytes + e.bytes() <= limit;
         bytes += if fits { e.bytes() } else { 0 };
@@ -261,22 +262,22 @@ fn with_new(asked: &Asked, before: &[Arc<Extent>], new: Arc<Extent>, limit: usiz
 }
 
 /// Extends `new` with the earlier and later steps of adjacent extents.
-fn joined(asked: &Asked, new: &Extent, near: &[&Arc<Extent>]) -> Extent {
+fn joined(request: &CacheRequest, new: &Extent, near: &[&Arc<Extent>]) -> Extent {
     let own = new.steps;
     let before = near.iter().filter(|e| e.steps.first < own.first).min_by_key(|e| e.steps.first);
-    let behind = near.iter().filter(|e| e.steps.last > own.last).max_by_key(|e| e.steps.last);
+    let after = near.iter().filter(|e| e.steps.last > own.last).max_by_key(|e| e.steps.last);
     let mut steps = own;
-    let mut parts = vec![Part { series: &new.series, times: asked.times(own) }];
-    if let Some(behind) = behind {
-        steps.last = behind.steps.last.min(own.first.saturating_add(MOST_STEPS - 1)).max(own.last);
-        let times = asked.times(Steps { first: own.last + 1, last: steps.last });
-        parts.push(Part { series: &behind.series, times });
+    let mut parts = vec![SeriesSlice { series: &new.series, times: request.times(own) }];
+    if let Some(after) = after {
+        steps.last = after.steps.last.min(own.first.saturating_add(MAX_STEPS - 1)).max(own.last);
+        let times = request.times(StepRange { first: own.last + 1, last: steps.last });
+        parts.push(SeriesSlice { series: &after.series, times });
     }
     if let Some(before) = before {
         // Drop the oldest steps, because dashboards move forward in time.
-        steps.first = before.steps.first.max(steps.last.saturating_sub(MOST_STEPS - 1)).min(own.first);
-        let times = asked.times(Steps { first: steps.first, last: own.first - 1 });
-        parts.insert(0, Part { series: &before.series, times });
+        steps.first = before.steps.first.max(steps.last.saturating_sub(MAX_STEPS - 1)).min(own.first);
+        let times = request.times(StepRange { first: steps.first, last: own.first - 1 });
+        parts.insert(0, SeriesSlice { series: &before.series, times });
     }
-    Extent { steps, series: join(&parts), said: None }
+    Extent { steps, series: join(&parts), annotated: None }
 }

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_words_are_measured_as_jaro_and_winkler_did() {
+    fn jaro_winkler_matches_reference_values() {
         let score = |a: &str, b: &str| jaro_winkler(&chars(a), &chars(b));
         assert!((score("MARTHA", "MARHTA") - 0.961_111_111).abs() < 1e-8);
         assert!((score("DIXON", "DICKSONX") - 0.813_333_333).abs() < 1e-8);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_of_several_terms_counts_and_the_rest_is_said_to_exist() {
+    fn the_best_term_counts_and_truncation_is_reported() {
         let all = names(&["Up", "go_up_total", "node_load", "unrelated_thing", "up"]);
         let found = |s: &Search, order, limit| {
             let budget = QueryBudget::new(NodeBudget::new(0), 0, CancelToken::default());

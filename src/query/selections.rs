@@ -20,7 +20,7 @@ impl Selections {
     }
 
     /// Caches `found` and returns a fork of it.
-    pub(super) fn keep(&self, request: &SelectRequest, found: SeriesSet) -> SeriesSet {
+    pub(super) fn insert(&self, request: &SelectRequest, found: SeriesSet) -> SeriesSet {
         let given = fork(&found);
         self.0.lock().push((request.clone(), found));
         given

@@ -16,11 +16,11 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 
 use super::budget::{NodeBudget, QueryBudget};
-use super::heads::Locked;
-use super::lookup::giving_up;
-use super::pieces::{Asked, pack};
-use super::places::Places;
-use super::remote::AskNode;
+use super::heads::LockedShard;
+use super::lookup::cancellable;
+use super::pieces::{DecodedHeadQuery, pack};
+use super::places::FairSemaphore;
+use super::remote::ReadHeadRpc;
 use crate::env::work;
 use crate::error::{Error, HasKind, Kind};
 use crate::head::{HeadPart, HeadReader};
@@ -33,7 +33,7 @@ use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::raft::GroupId;
 
 /// Timeout for the read index. The caller then tries another replica, and may retry this one later.
-const READ_INDEX: Duration = Duration::from_secs(2);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves `ReadHead` requests. Clones share the budget and permits.
 #[derive(Clone)]
@@ -41,11 +41,11 @@ pub struct HeadServer {
     shards: Shards,
     node: Arc<NodeBudget>,
     /// Limits concurrent extractions.
-    places: Arc<Places>,
+    permits: Arc<FairSemaphore>,
 }
 
 /// An extracted part and the budget it is charged to.
-struct Served {
+struct ExtractedPart {
     part: HeadPart,
     floors: HeadFloors,
     budget: QueryBudget,
@@ -63,7 +63,7 @@ impl Drop for CancelOnDrop {
 impl HeadServer {
     /// Serves up to `concurrency` requests at a time. The queue is limited only by the requesting nodes.
     pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
-        Self { shards, node, places: Places::new(concurrency, usize::MAX) }
+        Self { shards, node, permits: FairSemaphore::new(concurrency, usize::MAX) }
     }
 
     /// The node's memory budget, shared with its queries.
@@ -75,7 +75,7 @@ impl HeadServer {
     pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, HeadPiece> {
         let own = self.clone();
         let pieces = async move {
-            match own.cut(request).await {
+            match own.extract(request).await {
                 Ok(served) => served.into_pieces().left_stream(),
                 Err(e) => stream::iter([failure(&e)]).right_stream(),
             }
@@ -83,48 +83,48 @@ impl HeadServer {
         pieces.into_stream().flatten().boxed()
     }
 
-    async fn cut(&self, request: ReadHeadRequest) -> Result<Served, Error> {
+    async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
         let group = GroupId(request.group);
         let absent = || Error::new(Kind::NotFound, format!("no replica of {} is here", group.name()));
         let shard = self.shards.get(group).ok_or_else(absent)?;
         let max_bytes = request.max_bytes;
-        let asked = Asked::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
-        let index = tokio::time::timeout(READ_INDEX, shard.group.read_index()).await;
+        let query = DecodedHeadQuery::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
+        let index = tokio::time::timeout(READ_INDEX_TIMEOUT, shard.group.read_index()).await;
         let late = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
         index.map_err(late)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
-        let place = self.places.take(&asked.tenant).await?;
+        let permit = self.permits.acquire(&query.tenant).await?;
         let cancel = CancelToken::default();
         let budget = QueryBudget::new(Arc::clone(&self.node), max_bytes, cancel.clone());
         let _guard = CancelOnDrop(cancel);
-        let cutting = work::apart(async move {
-            let _place = place;
-            cut(&shard, &asked, budget)
+        let extraction = work::offload(async move {
+            let _permit = permit;
+            extract(&shard, &query, budget)
         });
-        cutting.await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
+        extraction.await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
     }
 }
 
-fn cut(shard: &Shard, asked: &Asked, budget: QueryBudget) -> Result<Served, Error> {
-    let matchers = giving_up(&asked.matchers, &budget);
+fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Result<ExtractedPart, Error> {
+    let matchers = cancellable(&query.matchers, &budget);
     let (part, floors) = {
-        let mut locked = Locked(shard.state.read());
+        let mut locked = LockedShard(shard.state.read());
         let admit = |bytes: usize| budget.charge(bytes as u64);
-        let mut head = HeadReader::new(&mut locked, &asked.tenant);
-        let part = head.part(asked.want(), &matchers, asked.range, admit)?;
+        let mut head = HeadReader::new(&mut locked, &query.tenant);
+        let part = head.part(query.want(), &matchers, query.range, admit)?;
         let ledger = &locked.0.ledger;
-        let table_version = ledger.tables.get(asked.tenant.as_str()).copied();
+        let table_version = ledger.tables.get(query.tenant.as_str()).copied();
         (part, HeadFloors { flushed: ledger.flushed, table_version, sealed: ledger.sealed })
     };
     // A cancelled regex matcher returns unreliable matches.
     budget.check()?;
-    Ok(Served { part, floors, budget })
+    Ok(ExtractedPart { part, floors, budget })
 }
 
-impl Served {
+impl ExtractedPart {
     fn into_pieces(self) -> impl futures::Stream<Item = HeadPiece> + Send {
         let Self { part, floors, budget } = self;
         let mut floors = Some(floors);
-        stream::iter(part.into_pieces()).map(move |piece| {
+        stream::iter(part.into_frames()).map(move |piece| {
             let _until_sent = &budget;
             match piece {
                 Ok(data) => HeadPiece { floors: floors.take(), ..pack(data) },
@@ -151,10 +151,10 @@ pub(super) fn failure_of(e: &Error) -> Failure {
 }
 
 /// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
-pub fn ask_through(peers: Peers, here: HeadServer) -> AskNode {
+pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         if peers.me().is_some_and(|me| me.node == node) {
-            return here.serve(request).map(Ok).boxed();
+            return local.serve(request).map(Ok).boxed();
         }
         let client = peers.client(node);
         let pieces = async move {

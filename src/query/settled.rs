@@ -6,17 +6,17 @@
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
 use super::budget::QueryBudget;
-use super::heads::{Ask, HeadRead};
-use super::leaf::Leaf;
+use super::heads::{HeadQuery, HeadRead};
+use super::leaf::Querier;
 use crate::error::Error;
-use crate::head::{HeadReader, Want};
-use crate::ingest::backfill::{oldest_in_heads, reach_of_leaders_ms};
+use crate::head::{HeadPartKind, HeadReader};
+use crate::ingest::backfill::{leader_max_lateness_ms, oldest_in_heads};
 use crate::meta::protocol;
 use crate::model::{Matcher, TenantId};
 
 /// Changes whenever a tenant's settled samples may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct History {
+pub struct HistoryVersion {
     /// The newest epoch: its shards accept a tenant's first sample at any age.
     pub epoch: u64,
     /// Number of shards whose head has not seen the tenant and would accept a sample of any age. Heads never forget a
@@ -32,28 +32,28 @@ pub struct Settled {
     /// Samples up to this time are final, milliseconds.
     pub until: i64,
     /// `until` is valid only while this is unchanged.
-    pub history: History,
+    pub history: HistoryVersion,
 }
 
-impl Leaf {
+impl Querier {
     /// How far the samples of a tenant are settled `now` (milliseconds).
     pub async fn settled(&self, tenant: &TenantId, budget: &QueryBudget, now: i64) -> Result<Settled, Error> {
         // A shard whose first sample of the tenant was acknowledged before the query must not be overlooked.
-        let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Tenant));
+        let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
-        let heads = self.read_heads(&here, ask, budget, newest).await?;
+        let heads = self.read_heads(&local, query, budget, newest).await?;
         let table = self.history(tenant, &heads).await?;
         let known = || heads.iter().filter_map(|head| head.found);
-        let late = reach_of_leaders_ms(&self.config.limits_of(tenant));
+        let late = leader_max_lateness_ms(&self.config.limits_of(tenant));
         // A head accepts samples up to the lateness limit behind its newest one. A newest sample in the future does not
         // move that limit past the present (`Shard::lateness`).
         let newest = known().map(|newest| newest.min(now)).min();
         let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(late).saturating_sub(1));
         // Older samples can only be written directly to the table, which changes the history.
-        let is_judged = self.meta.current().protocol_level() >= protocol::LATENESS;
-        let until = if is_judged { until.max(oldest_in_heads(now) - 1) } else { until };
+        let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
+        let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();
-        Ok(Settled { until, history: History { epoch, open: heads.len() - known().count(), table } })
+        Ok(Settled { until, history: HistoryVersion { epoch, open: heads.len() - known().count(), table } })
     }
 }

@@ -7,14 +7,14 @@
 
 use std::time::Duration;
 
-use super::active::Active;
-use super::job::Ended;
+use super::active::ActiveQuery;
+use super::job::JobOutcome;
 use crate::config::LiveConfig;
 use crate::model::StepGrid;
 use crate::promql::exec::Times;
 
 /// Maximum logged length of a query or error message.
-const TEXT_BYTES: usize = 4096;
+const MAX_TEXT_BYTES: usize = 4096;
 
 #[derive(Clone)]
 pub struct SlowLog {
@@ -24,12 +24,12 @@ pub struct SlowLog {
 
 impl SlowLog {
     /// Logs the query if its duration reached the threshold.
-    pub fn note(&self, active: &Active, took: Duration, ended: Ended<'_>) {
+    pub fn record(&self, active: &ActiveQuery, took: Duration, ended: JobOutcome<'_>) {
         let threshold = self.config.slow_log_threshold();
         if threshold.is_zero() || took < threshold {
             return;
         }
-        let (spent, fetched) = (*active.spent.lock(), active.fetched.totals());
+        let (cost, fetched) = (*active.cost.lock(), active.fetched.totals());
         let ms = |d: Duration| d.as_millis() as u64;
         let (start, end, step) = match active.job.times {
             Some(Times::Instant(t)) => (Some(t), Some(t), None),
@@ -37,9 +37,9 @@ impl SlowLog {
             None => (None, None, None),
         };
         let (outcome, error) = match ended {
-            Ended::Answered => ("answered", None),
-            Ended::Failed(error) => ("failed", Some(shortened(error))),
-            Ended::Abandoned => ("abandoned", None),
+            JobOutcome::Succeeded => ("answered", None),
+            JobOutcome::Failed(error) => ("failed", Some(shortened(error))),
+            JobOutcome::Abandoned => ("abandoned", None),
         };
         tracing::warn!(
             id = %active.id,
@@ -52,13 +52,13 @@ impl SlowLog {
             outcome,
             error,
             took_ms = ms(took),
-            queue_ms = ms(spent.queue),
-            prepare_ms = ms(spent.prepare),
-            evaluate_ms = ms(spent.evaluate),
-            cpu_ms = spent.cpu.map(ms),
-            series = spent.series,
-            samples = spent.samples,
-            cached_steps = spent.cached_steps,
+            queue_ms = ms(cost.queue),
+            prepare_ms = ms(cost.prepare),
+            evaluate_ms = ms(cost.evaluate),
+            cpu_ms = cost.cpu.map(ms),
+            series = cost.series,
+            samples = cost.samples,
+            cached_steps = cost.cached_steps,
             peak_bytes = active.peak_bytes(),
             bucket_bytes = fetched.bytes,
             bucket_requests = fetched.requests,
@@ -71,7 +71,7 @@ impl SlowLog {
 
 /// Truncates `text` to the limit, at a character boundary.
 fn shortened(text: &str) -> &str {
-    &text[..text.floor_char_boundary(TEXT_BYTES)]
+    &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn a_text_is_cut_between_characters() {
         assert_eq!(shortened("up"), "up");
-        let long = format!("{}é", "x".repeat(TEXT_BYTES - 1));
-        assert_eq!(shortened(&long).len(), TEXT_BYTES - 1);
+        let long = format!("{}é", "x".repeat(MAX_TEXT_BYTES - 1));
+        assert_eq!(shortened(&long).len(), MAX_TEXT_BYTES - 1);
     }
 }

@@ -13,18 +13,18 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
-use super::budget::{QueryBudget, Steps};
-use super::heads::Ask;
-use super::leaf::Leaf;
-use super::lookup::giving_up;
-use super::remote::Held;
+use super::budget::{BatchedCharge, QueryBudget};
+use super::heads::HeadQuery;
+use super::leaf::Querier;
+use super::lookup::cancellable;
+use super::remote::ChargeGuard;
 use crate::error::Error;
-use crate::head::{HeadReader, Want};
+use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::store::catalog::snapshot::Block;
 
 /// A name and its count.
-pub type Ranked = (String, u64);
+pub type NamedCount = (String, u64);
 
 /// Head statistics of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,53 +36,53 @@ pub struct Statistics {
     /// From the oldest sample of the heads to the newest of the tenant, milliseconds.
     pub range: Option<TimeRange>,
     /// Metrics with the most series.
-    pub series_by_metric: Vec<Ranked>,
+    pub series_by_metric: Vec<NamedCount>,
     /// Label names with the most values.
-    pub values_by_label: Vec<Ranked>,
+    pub values_by_label: Vec<NamedCount>,
     /// Label names with the most bytes of values, counted for each series.
-    pub bytes_by_label: Vec<Ranked>,
+    pub bytes_by_label: Vec<NamedCount>,
     /// Label pairs (`name=value`) with the most series.
-    pub series_by_pair: Vec<Ranked>,
+    pub series_by_pair: Vec<NamedCount>,
 }
 
 /// Values of one label name, with the number of series of each.
-pub type Values = HashMap<String, u64, FixedState>;
+pub type LabelValueCounts = HashMap<String, u64, FixedState>;
 
 /// Series counts by label name and value.
 #[derive(Debug, Default)]
 pub struct LabelCounts {
     /// Number of matching series.
     pub series: u64,
-    pub names: HashMap<String, Values, FixedState>,
+    pub names: HashMap<String, LabelValueCounts, FixedState>,
 }
 
 impl LabelCounts {
     /// Adds the counts of one head, whose series are in no other head.
     fn add(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher], budget: &QueryBudget) -> Result<(), Error> {
-        let mut held = Held::new(budget);
-        let pairs = head.label_pairs(&giving_up(matchers, budget), |bytes| held.charge(bytes as u64))?;
+        let mut held = ChargeGuard::new(budget);
+        let pairs = head.label_pairs(&cancellable(matchers, budget), |bytes| held.charge(bytes as u64))?;
         self.series += pairs.series;
-        let mut steps = Steps::new(budget);
+        let mut charges = BatchedCharge::new(budget);
         pairs.iter().try_for_each(|(name, value, series)| {
             head.pause();
             match self.names.entry_ref(name).or_default().entry_ref(value) {
                 EntryRef::Occupied(known) => {
                     *known.into_mut() += series;
-                    steps.charge(0)
+                    charges.charge(0)
                 }
                 EntryRef::Vacant(new) => {
                     new.insert(series);
-                    steps.charge((size_of::<(String, u64)>() * 2 + value.len()) as u64)
+                    charges.charge((size_of::<(String, u64)>() * 2 + value.len()) as u64)
                 }
             }
         })
     }
 }
 
-impl Leaf {
+impl Querier {
     /// Returns a tenant's statistics, with the `top` entries of each list.
     pub async fn statistics(&self, tenant: &TenantId, top: usize, budget: &QueryBudget) -> Result<Statistics, Error> {
-        let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Counts));
+        let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Counts));
         let mut out = Statistics::default();
         let mut labels = LabelCounts::default();
         let in_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
@@ -95,7 +95,7 @@ impl Leaf {
             }
             labels.add(head, &[], budget)
         };
-        let heads = self.read_heads(&here, ask, budget, in_head).await?;
+        let heads = self.read_heads(&local, query, budget, in_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
         rank(&labels.names, top, &mut out);
         Ok(out)
@@ -108,24 +108,24 @@ impl Leaf {
         matchers: &[Matcher],
         budget: &QueryBudget,
     ) -> Result<LabelCounts, Error> {
-        let here = self.barrier().await;
-        let ask = Ask { matchers, ..Ask::all(tenant, Want::Counts) };
+        let local = self.barrier().await;
+        let query = HeadQuery { matchers, ..HeadQuery::all(tenant, HeadPartKind::Counts) };
         let mut counts = LabelCounts::default();
         let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| counts.add(head, matchers, budget);
-        let heads = self.read_heads(&here, ask, budget, in_head).await?;
+        let heads = self.read_heads(&local, query, budget, in_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
         Ok(counts)
     }
 
     /// The blocks of a tenant's table, by first timestamp.
     pub async fn blocks_of(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Vec<Arc<Block>>, Error> {
-        let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Tenant));
-        Ok(self.read(&here, ask, budget, |_, _| ()).await?.1)
+        let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
+        Ok(self.read(&local, query, budget, |_, _| ()).await?.1)
     }
 }
 
-fn rank(labels: &HashMap<String, Values, FixedState>, top: usize, out: &mut Statistics) {
-    let each = |of: &dyn Fn(&str, &Values) -> u64| {
+fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out: &mut Statistics) {
+    let each = |of: &dyn Fn(&str, &LabelValueCounts) -> u64| {
         highest(labels.iter().map(|(name, values)| (name.clone(), of(name, values))), top)
     };
     out.label_pairs = labels.values().map(|v| v.len() as u64).sum();

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::budget::{NodeBudget, QueryBudget};
-use super::heads::Ask;
-use super::leaf::Leaf;
+use super::heads::HeadQuery;
+use super::leaf::Querier;
 use crate::error::Error;
-use crate::head::{HeadReader, Want};
-use crate::ingest::stored::{Stored, StoredSamples};
+use crate::head::{HeadPartKind, HeadReader};
+use crate::ingest::stored::{StoredSamples, StoredValues};
 use crate::model::{Batch, Columns, Labels, METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::source::SelectRequest;
 
 /// Up to this many series are selected by their full label sets; more are selected by metric name.
-const FEW_SERIES: usize = 10;
+const MAX_EXACT_SELECTORS: usize = 10;
 
 /// Reads heads and tables.
 pub struct StoredReader {
-    pub leaf: Arc<Leaf>,
+    pub querier: Arc<Querier>,
     /// The budget of all queries of the node.
     pub node: Arc<NodeBudget>,
     /// Memory limit per read.
@@ -39,29 +39,29 @@ impl StoredReader {
 
 impl StoredSamples for StoredReader {
     fn newest(&self, tenant: TenantId) -> BoxFuture<'static, Result<Option<i64>, Error>> {
-        let (leaf, budget) = (Arc::clone(&self.leaf), self.budget());
-        Box::pin(async move { leaf.newest_sample(&tenant, &budget).await })
+        let (querier, budget) = (Arc::clone(&self.querier), self.budget());
+        Box::pin(async move { querier.newest_sample(&tenant, &budget).await })
     }
 
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64> {
-        let horizon = self.leaf.tables.horizons().get(tenant)?;
+        let horizon = self.querier.tables.horizons().get(tenant)?;
         // Files from an external writer have no known time range.
         Some(horizon.newest_ms).filter(|newest| *newest != i64::MAX)
     }
 
-    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<Stored, Error>> {
-        let (leaf, budget) = (Arc::clone(&self.leaf), self.budget());
-        Box::pin(async move { leaf.stored_at(&tenant, &samples, &budget).await })
+    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>> {
+        let (querier, budget) = (Arc::clone(&self.querier), self.budget());
+        Box::pin(async move { querier.stored_at(&tenant, &samples, &budget).await })
     }
 }
 
-impl Leaf {
+impl Querier {
     /// The timestamp of a tenant's newest sample, in any head or in its table.
     async fn newest_sample(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Option<i64>, Error> {
-        let (here, ask) = (self.barrier().await, Ask::all(tenant, Want::Tenant));
+        let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
-        let heads = self.read_heads(&here, ask, budget, newest).await?;
+        let heads = self.read_heads(&local, query, budget, newest).await?;
         let in_table = self.newest_in_table(tenant, &heads).await?;
         // A head that holds only metadata of the tenant reports `i64::MIN`.
         let found = heads.iter().filter_map(|head| head.found).chain(in_table).filter(|t| *t != i64::MIN);
@@ -69,17 +69,17 @@ impl Leaf {
     }
 
     /// Reads the stored samples of the series in `samples`, over the time range of that batch.
-    async fn stored_at(&self, tenant: &TenantId, samples: &Batch, budget: &QueryBudget) -> Result<Stored, Error> {
-        let (mut stored, mut piece) = (Stored::default(), Columns::default());
+    async fn stored_at(&self, tenant: &TenantId, samples: &Batch, budget: &QueryBudget) -> Result<StoredValues, Error> {
+        let (mut stored, mut piece) = (StoredValues::default(), Columns::default());
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(stored) };
-        let here = self.barrier().await;
+        let local = self.barrier().await;
         let wanted: HashMap<Labels, u64> = samples
             .series
             .iter()
             .filter_map(|row| Some((Labels::from_canonical(samples.labels_of(row))?, row.hash)))
             .collect();
         let exactly = |labels: &Labels| labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
-        let selectors: Vec<Vec<Matcher>> = if wanted.len() <= FEW_SERIES {
+        let selectors: Vec<Vec<Matcher>> = if wanted.len() <= MAX_EXACT_SELECTORS {
             wanted.keys().map(exactly).collect()
         } else {
             let metrics: BTreeSet<&str> = wanted.keys().map(Labels::metric).collect();
@@ -87,7 +87,7 @@ impl Leaf {
         };
         for matchers in selectors {
             let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
-            for mut series in self.select(&here, tenant, &request, budget).await?.series {
+            for mut series in self.select(&local, tenant, &request, budget).await?.series {
                 // A series whose labels are a superset of another's matches both selectors.
                 if let Some(hash) = wanted.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
                     series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut piece)?;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use prometheus_client::registry::Registry;
 
-use super::active::{Active, Job, QueryKind};
-use super::blocks::Blocks;
+use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::blocks::BlockReaders;
 use super::budget::{NodeBudget, QueryBudget};
 use super::frontend::{Queries, QueryError, QueryOptions, QueryRequest};
-use super::{Leaf, Metrics, Remote};
+use super::{Metrics, Querier, RemoteHeads};
 use crate::config::Features;
 use crate::env::{SeededRng, SimDisk, SystemClock};
 use crate::error::{Error, Kind};
@@ -28,18 +28,18 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::raft::{self, Bootstrap, Host, HostOptions, ReplicaId, StateMachine};
 use crate::store::{self, Bucket, Tables};
 
-fn leaf(shards: Shards, meta: Views, registry: &mut Registry) -> Leaf {
+fn querier(shards: Shards, meta: Views, registry: &mut Registry) -> Querier {
     let bucket = Bucket::open("memory://").unwrap();
-    let blocks = Blocks::new(Arc::clone(bucket.store()), 1 << 20);
+    let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
     let tables = Arc::new(Tables::new(bucket, store::Metrics::register(registry)));
-    let remote = Remote::new(Arc::new(|_, _| Box::pin(futures::stream::empty())), Arc::new(SystemClock::new()));
-    Leaf { shards, tables, meta, recent: None, blocks, config: Default::default(), remote, evaluate: None }
+    let remote = RemoteHeads::new(Arc::new(|_, _| Box::pin(futures::stream::empty())), Arc::new(SystemClock::new()));
+    Querier { shards, tables, meta, recent: None, blocks, config: Default::default(), remote, evaluate: None }
 }
 
 /// A query frontend with no data and a concurrency of one.
 fn queries(timeout: Duration) -> (Arc<Queries>, Registry) {
     let mut registry = Registry::default();
-    let leaf = leaf(Shards::default(), meta::Machine::new().1, &mut registry);
+    let querier = querier(Shards::default(), meta::MetaMachine::new().1, &mut registry);
     let limits = Limits { max_bytes: 20_000, ..Limits::default() };
     let options = QueryOptions {
         timeout,
@@ -53,13 +53,19 @@ fn queries(timeout: Duration) -> (Arc<Queries>, Registry) {
     };
     let metrics = Metrics::register(&mut registry);
     (
-        Arc::new(Queries::new(Arc::new(leaf), NodeBudget::new(40_000), options, Arc::new(SystemClock::new()), metrics)),
+        Arc::new(Queries::new(
+            Arc::new(querier),
+            NodeBudget::new(40_000),
+            options,
+            Arc::new(SystemClock::new()),
+            metrics,
+        )),
         registry,
     )
 }
 
-fn job(text: &str) -> Job {
-    Job { tenant: TenantId::anonymous(), kind: QueryKind::Series, text: text.into(), times: None }
+fn job(text: &str) -> QueryJob {
+    QueryJob { tenant: TenantId::anonymous(), kind: QueryKind::Series, text: text.into(), times: None }
 }
 
 fn instant(text: &str) -> QueryRequest {
@@ -70,24 +76,24 @@ fn instant(text: &str) -> QueryRequest {
 }
 
 /// A running job that blocks until it is released.
-struct Held {
+struct BlockedJob {
     release: mpsc::Sender<()>,
     task: tokio::task::JoinHandle<Result<(), Error>>,
 }
 
-async fn hold(queries: &Arc<Queries>, text: &str) -> (Held, Arc<Active>) {
+async fn hold(queries: &Arc<Queries>, text: &str) -> (BlockedJob, Arc<ActiveQuery>) {
     let (release, released) = mpsc::channel::<()>();
     let (working, begun) = tokio::sync::oneshot::channel();
     let (own, job) = (Arc::clone(queries), job(text));
     let task = tokio::spawn(async move {
-        let work = move |_: &Arc<Leaf>, active: &Arc<Active>, _: &tokio::runtime::Handle| {
+        let work = move |_: &Arc<Querier>, active: &Arc<ActiveQuery>, _: &tokio::runtime::Handle| {
             working.send(Arc::clone(active)).unwrap();
             released.recv().unwrap();
             Ok::<_, Error>(())
         };
         own.job(job, None, work).await.map(|_| ())
     });
-    (Held { release, task }, begun.await.unwrap())
+    (BlockedJob { release, task }, begun.await.unwrap())
 }
 
 fn listed(queries: &Queries) -> Vec<String> {
@@ -95,7 +101,7 @@ fn listed(queries: &Queries) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_cancelled_query_is_answered_at_once_and_keeps_its_place_until_it_ends() {
+async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() {
     let (queries, _) = queries(Duration::from_secs(600));
     let (held, active) = hold(&queries, "first").await;
     assert_eq!(listed(&queries), ["first"]);
@@ -138,7 +144,7 @@ async fn a_query_whose_client_goes_away_is_stopped_and_leaves_the_list() {
 }
 
 #[tokio::test]
-async fn a_query_that_waits_longer_than_its_time_gives_up() {
+async fn a_queued_query_times_out() {
     let (queries, _) = queries(Duration::from_secs(600));
     let (held, active) = hold(&queries, "first").await;
     let request = QueryRequest { timeout: Some(Duration::from_millis(1)), ..instant("1") };
@@ -150,7 +156,7 @@ async fn a_query_that_waits_longer_than_its_time_gives_up() {
 }
 
 #[tokio::test]
-async fn an_answer_is_held_until_it_is_dropped() {
+async fn a_result_is_charged_until_it_is_dropped() {
     let (queries, _) = queries(Duration::from_secs(600));
     let answered = queries.run(instant("vector(1)")).await.unwrap();
     assert!(answered.active.budget.held() > 0);
@@ -160,13 +166,13 @@ async fn an_answer_is_held_until_it_is_dropped() {
 }
 
 #[tokio::test]
-async fn what_a_query_took_is_known() {
+async fn query_cost_is_recorded() {
     let (queries, _) = queries(Duration::from_secs(600));
     let grid = StepGrid { start: 0, end: 30_000, step: 10_000 };
     let limits_over = queries.run(QueryRequest { times: Times::Range(grid), ..instant("vector(time()) + 1") });
     let answered = limits_over.await.unwrap();
     assert!(answered.active.peak_bytes() >= 32, "four floats at least");
-    let spent = *answered.active.spent.lock();
+    let spent = *answered.active.cost.lock();
     assert!(spent.evaluate > Duration::ZERO);
     let wide = StepGrid { start: 0, end: 10_000_000, step: 1000 };
     let refused = queries.run(QueryRequest { times: Times::Range(wide), ..instant("vector(time())") }).await;
@@ -178,23 +184,23 @@ async fn a_node_that_stops_ends_its_queries_and_waits_for_their_threads() {
     let (queries, _) = queries(Duration::from_secs(600));
     let (working, begun) = tokio::sync::oneshot::channel();
     let own = Arc::clone(&queries);
-    let asked = tokio::spawn(async move {
-        let work = move |leaf: &Arc<Leaf>, active: &Arc<Active>, handle: &tokio::runtime::Handle| {
+    let running = tokio::spawn(async move {
+        let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, handle: &tokio::runtime::Handle| {
             working.send(()).unwrap();
             // Simulates a read from an unavailable bucket.
-            let source = leaf.source(active);
-            handle.block_on(source.unless_ended(std::future::pending::<Result<(), Error>>()))
+            let source = querier.source(active);
+            handle.block_on(source.unless_cancelled(std::future::pending::<Result<(), Error>>()))
         };
         own.job(job("stuck"), None, work).await.map(|_| ())
     });
     begun.await.unwrap();
-    queries.end().await;
+    queries.shut_down().await;
     assert_eq!(listed(&queries), [""; 0]);
-    assert_eq!(asked.await.unwrap().unwrap_err().kind, Kind::Cancelled);
+    assert_eq!(running.await.unwrap().unwrap_err().kind, Kind::Cancelled);
 }
 
 /// A querier with one shard in each of three epochs, while meta is at the second.
-async fn leaf_of_epochs() -> (Leaf, Host) {
+async fn querier_with_three_epochs() -> (Querier, Host) {
     let mut registry = Registry::default();
     let (disk, rng) = (Arc::new(SimDisk::new(1)), Arc::new(SeededRng::new(1)));
     let (clock, metrics) = (Arc::new(SystemClock::new()), raft::Metrics::register(&mut registry));
@@ -217,31 +223,31 @@ async fn leaf_of_epochs() -> (Leaf, Host) {
         epoch: Epoch(2),
         tables: Vec::new(),
     };
-    let (mut machine, views) = meta::Machine::new();
+    let (mut machine, views) = meta::MetaMachine::new();
     machine.apply(1, &Command::Init(init).encode());
-    (leaf(shards, views, &mut registry), host)
+    (querier(shards, views, &mut registry), host)
 }
 
 #[tokio::test]
-async fn a_shard_of_an_epoch_that_is_over_is_not_waited_for() {
-    let (leaf, _host) = leaf_of_epochs().await;
-    let here = leaf.barrier().await;
+async fn the_barrier_skips_retired_shards() {
+    let (querier, _host) = querier_with_three_epochs().await;
+    let local = querier.barrier().await;
     // The third epoch is newer than meta's, so it is not retired.
-    assert_eq!([1, 2, 3].map(|epoch| here.has(shard_group(Epoch(epoch), ShardId(0)))), [false, true, true]);
+    assert_eq!([1, 2, 3].map(|epoch| local.has(shard_group(Epoch(epoch), ShardId(0)))), [false, true, true]);
 }
 
 #[tokio::test]
 async fn metadata_that_heads_of_two_epochs_have_is_found_once() {
-    let (leaf, _host) = leaf_of_epochs().await;
+    let (querier, _host) = querier_with_three_epochs().await;
     let tenant = TenantId::anonymous();
     let row =
         |help: &str| MetadataRow { metric: "up".into(), kind: MetricType::Gauge, help: help.into(), unit: "".into() };
-    for shard in leaf.shards.all().iter() {
+    for shard in querier.shards.all().iter() {
         let mut state = shard.state.write();
         for help in ["b", "a"] {
             assert!(state.head.put_metadata(&tenant, row(help)));
         }
     }
     let budget = QueryBudget::new(NodeBudget::new(1 << 20), 1 << 20, CancelToken::default());
-    assert_eq!(leaf.metadata(&tenant, None, &budget).await.unwrap(), ["b", "a"].map(row));
+    assert_eq!(querier.metadata(&tenant, None, &budget).await.unwrap(), ["b", "a"].map(row));
 }

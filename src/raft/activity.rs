@@ -38,7 +38,7 @@ impl Group {
     }
 
     /// Whether this leader has applied its entire log and replicated it to every member; `false` on a non-leader.
-    pub fn is_even(&self) -> bool {
+    pub fn is_fully_replicated(&self) -> bool {
         let data = self.inner.raft.data_metrics();
         let data = data.borrow_watched();
         let Some(replication) = &data.replication else { return false };
@@ -46,15 +46,15 @@ impl Group {
     }
 
     /// Whether the group has no other replica.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_sole_replica(&self) -> bool {
         let server = self.inner.raft.server_metrics();
         let server = server.borrow_watched();
         server.membership_config.nodes().count() <= 1
     }
 
     /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
-    pub fn keep_clock(&self, on: bool) {
-        self.inner.clock.store(on, Ordering::Relaxed);
+    pub fn set_timers_enabled(&self, on: bool) {
+        self.inner.timers_enabled.store(on, Ordering::Relaxed);
         self.inner.raft.runtime_config().tick(on);
     }
 }

@@ -22,7 +22,7 @@ pub(crate) const LINGER: Duration = Duration::from_millis(20);
 type Request = AppendEntriesRequest<TypeConfig>;
 
 /// Yields the requests of `inner`, dropping commit-only requests that the next request supersedes.
-pub(crate) struct Lingering<S> {
+pub(crate) struct CommitCoalescer<S> {
     inner: Fuse<S>,
     /// A delayed request that carries only a commit index.
     held: Option<Request>,
@@ -31,13 +31,13 @@ pub(crate) struct Lingering<S> {
     waits: bool,
 }
 
-impl<S: Stream<Item = Request>> Lingering<S> {
+impl<S: Stream<Item = Request>> CommitCoalescer<S> {
     pub(crate) fn new(inner: S) -> Self {
         Self { inner: inner.fuse(), held: None, until: None, waits: false }
     }
 }
 
-impl<S: Stream<Item = Request> + Unpin> Stream for Lingering<S> {
+impl<S: Stream<Item = Request> + Unpin> Stream for CommitCoalescer<S> {
     type Item = Request;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
@@ -84,13 +84,13 @@ mod tests {
 
     fn lingering() -> (mpsc::UnboundedSender<Request>, impl Stream<Item = (u64, usize)> + Unpin) {
         let (send, mut sent) = mpsc::unbounded_channel();
-        let requests = Lingering::new(futures::stream::poll_fn(move |cx| sent.poll_recv(cx)));
+        let requests = CommitCoalescer::new(futures::stream::poll_fn(move |cx| sent.poll_recv(cx)));
         let shown = |r: Request| (r.leader_commit.map_or(0, |id| id.index()), r.entries.len());
         (send, requests.map(shown))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_travels_with_the_next_entries_or_alone_after_a_moment() {
+    async fn commit_index_piggybacks_on_entries_or_is_sent_after_linger() {
         let (send, mut requests) = lingering();
         let began = Instant::now();
         send.send(request(1, &[])).unwrap();

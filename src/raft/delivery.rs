@@ -18,20 +18,20 @@ use super::host::Host;
 use super::machine::Snapshot;
 use super::transport::Raft;
 use super::types::{GroupId, LogId, TypeConfig, Vote};
-use super::wire::{self, Question, Reply};
+use super::wire::{self, RaftRequest, RaftResponse};
 use crate::proto::v1::RaftMessage;
 
-type Failed = openraft::errors::RaftError<TypeConfig>;
+type OpenraftError = openraft::errors::RaftError<TypeConfig>;
 
 /// Passes a request to a replica in this process and returns its response.
-pub(crate) async fn answer(raft: &Raft, question: Question) -> Result<Reply, Failed> {
-    Ok(match question {
-        Question::Append(rpc) => Reply::Append(raft.append_entries(rpc).await?),
-        Question::Vote(rpc) => Reply::Vote(raft.vote(rpc).await?),
-        Question::PreVote(rpc) => Reply::Vote(raft.pre_vote(rpc).await?),
-        Question::Transfer(rpc) => {
-            let taken = raft.handle_transfer_leader(rpc).await.map_err(Failed::Fatal)?;
-            Reply::Transfer(taken.map_err(|e| e.to_string()))
+pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<RaftResponse, OpenraftError> {
+    Ok(match request {
+        RaftRequest::Append(rpc) => RaftResponse::Append(raft.append_entries(rpc).await?),
+        RaftRequest::Vote(rpc) => RaftResponse::Vote(raft.vote(rpc).await?),
+        RaftRequest::PreVote(rpc) => RaftResponse::Vote(raft.pre_vote(rpc).await?),
+        RaftRequest::Transfer(rpc) => {
+            let accepted = raft.handle_transfer_leader(rpc).await.map_err(OpenraftError::Fatal)?;
+            RaftResponse::Transfer(accepted.map_err(|e| e.to_string()))
         }
     })
 }
@@ -41,13 +41,13 @@ impl Host {
     pub async fn deliver(&self, message: RaftMessage) -> Result<RaftMessage, RaftError> {
         let group = GroupId(message.group);
         let raft = self.replica(group, message.to)?;
-        let question = Question::decode(&message.body).ok_or_else(|| unreadable(group))?;
-        if !matches!(question, Question::Append(_))
+        let request = RaftRequest::decode(&message.body).ok_or_else(|| unreadable(group))?;
+        if !matches!(request, RaftRequest::Append(_))
             && let Some(here) = self.group(group)
         {
             here.inner.candidacies.fetch_add(1, Ordering::Relaxed);
         }
-        let reply = answer(&raft, question).await.map_err(|e| self.no_answer(group, e))?;
+        let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
         Ok(RaftMessage { body: reply.encode(), ..message })
     }
 
@@ -56,11 +56,11 @@ impl Host {
     pub async fn install(
         &self,
         head: RaftMessage,
-        mut pieces: mpsc::Receiver<Result<Bytes, String>>,
+        mut chunks: mpsc::Receiver<Result<Bytes, String>>,
     ) -> Result<RaftMessage, RaftError> {
         let body = move |out: &mut dyn Write| {
-            while let Some(piece) = pieces.blocking_recv() {
-                out.write_all(&piece.map_err(std::io::Error::other)?)?;
+            while let Some(chunk) = chunks.blocking_recv() {
+                out.write_all(&chunk.map_err(std::io::Error::other)?)?;
             }
             Ok(())
         };
@@ -81,41 +81,42 @@ impl Host {
         let received =
             received.map_err(|e| RaftError::Unavailable { group, reason: format!("receive a snapshot: {e}") })?;
         let snapshot = Snapshot { meta, snapshot: received };
-        let reply = self.take_over(&raft, group, vote, snapshot).await.map_err(|e| self.no_answer(group, e))?;
-        Ok(RaftMessage { body: Reply::Snapshot(reply).encode(), ..head })
+        let reply =
+            self.install_or_commit(&raft, group, vote, snapshot).await.map_err(|e| self.replica_error(group, e))?;
+        Ok(RaftMessage { body: RaftResponse::Snapshot(reply).encode(), ..head })
     }
 
     /// Converts a replica's error. A fatal error stops the node; otherwise the group would run with one copy fewer,
     /// unnoticed.
-    fn no_answer(&self, group: GroupId, e: Failed) -> RaftError {
+    fn replica_error(&self, group: GroupId, e: OpenraftError) -> RaftError {
         match (e, self.group(group)) {
-            (Failed::Fatal(e), Some(here)) => here.fatal(&e),
+            (OpenraftError::Fatal(e), Some(here)) => here.fatal(&e),
             (e, _) => RaftError::Unavailable { group, reason: e.to_string() },
         }
     }
 
     /// Installs a snapshot. If the replica has meanwhile received the snapshot's last entry, only marks that entry
     /// committed: after an install, openraft would consider the log shorter than it is.
-    async fn take_over(
+    async fn install_or_commit(
         &self,
         raft: &Raft,
         group: GroupId,
         vote: Vote,
         snapshot: Snapshot,
-    ) -> Result<SnapshotResponse<TypeConfig>, Failed> {
+    ) -> Result<SnapshotResponse<TypeConfig>, OpenraftError> {
         let last = snapshot.meta.last_log_id;
         let holds = |last: &LogId| {
             self.group(group).is_some_and(|here| here.inner.log.state.lock().id_at(last.index()).as_ref() == Some(last))
         };
         if last.as_ref().is_some_and(holds) {
-            let told = AppendEntriesRequest { vote, prev_log_id: last, entries: vec![], leader_commit: last };
-            match raft.append_entries(told).await? {
+            let request = AppendEntriesRequest { vote, prev_log_id: last, entries: vec![], leader_commit: last };
+            match raft.append_entries(request).await? {
                 AppendEntriesResponse::Success => return Ok(SnapshotResponse::new(vote)),
                 AppendEntriesResponse::HigherVote(higher) => return Ok(SnapshotResponse::new(higher)),
                 AppendEntriesResponse::PartialSuccess(_) | AppendEntriesResponse::Conflict => {}
             }
         }
-        raft.install_full_snapshot(vote, snapshot).await.map_err(Failed::Fatal)
+        raft.install_full_snapshot(vote, snapshot).await.map_err(OpenraftError::Fatal)
     }
 }
 

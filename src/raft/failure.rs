@@ -44,8 +44,8 @@ impl RaftError {
             Ok(Wire::NotFound) => Self::NoSuchGroup { group, reason },
             _ => {
                 // The remote message already names the group; avoid repeating that prefix.
-                let said = Self::Unavailable { group, reason: String::new() }.to_string();
-                let reason = reason.strip_prefix(&said).map(str::to_owned).unwrap_or(reason);
+                let prefix = Self::Unavailable { group, reason: String::new() }.to_string();
+                let reason = reason.strip_prefix(&prefix).map(str::to_owned).unwrap_or(reason);
                 Self::Unavailable { group, reason }
             }
         }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_caller_must_tell_apart_stays_apart_on_its_way() {
+    fn error_kinds_survive_the_round_trip() {
         let group = GroupId(7);
         let leader = Some((ReplicaId(3), Peer { node: NodeId(2) }));
         for e in [

@@ -28,7 +28,7 @@ const VOTE_COMMITTED: u8 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Kind {
+pub(crate) enum FrameKind {
     Blank = 1,
     Normal = 2,
     Membership = 3,
@@ -41,9 +41,9 @@ pub(crate) enum Kind {
     Checkpoint = 10,
 }
 
-impl Kind {
+impl FrameKind {
     fn of(byte: u8) -> Option<Self> {
-        use Kind::*;
+        use FrameKind::*;
         let all =
             [Blank, Normal, Membership, Vote, TruncateAfter, Purged, Committed, GroupCreated, GroupDeleted, Checkpoint];
         all.into_iter().find(|k| *k as u8 == byte)
@@ -51,8 +51,8 @@ impl Kind {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Head {
-    pub(crate) kind: Kind,
+pub(crate) struct FrameHeader {
+    pub(crate) kind: FrameKind,
     flags: u8,
     /// Sequence number of the group commit that wrote the frame.
     pub(crate) batch: u64,
@@ -62,8 +62,8 @@ pub(crate) struct Head {
     index: u64,
 }
 
-impl Head {
-    pub(crate) fn new(kind: Kind, group: GroupId) -> Self {
+impl FrameHeader {
+    pub(crate) fn new(kind: FrameKind, group: GroupId) -> Self {
         Self { kind, flags: 0, batch: 0, group, term: 0, node: 0, index: 0 }
     }
 
@@ -102,11 +102,11 @@ impl Head {
     }
 
     pub(crate) fn is_entry(&self) -> bool {
-        matches!(self.kind, Kind::Blank | Kind::Normal | Kind::Membership)
+        matches!(self.kind, FrameKind::Blank | FrameKind::Normal | FrameKind::Membership)
     }
 
     /// Whether the batch, term and index are below [`MAX_COUNTER`].
-    pub(crate) fn is_possible(&self) -> bool {
+    pub(crate) fn has_valid_counters(&self) -> bool {
         [self.batch, self.term, self.index].iter().all(|n| *n < MAX_COUNTER)
     }
 
@@ -136,7 +136,7 @@ pub(crate) struct BatchBuf {
 
 impl BatchBuf {
     /// Appends a frame whose payload `write` produces. Returns its offset in the buffer and its unpadded length.
-    pub(crate) fn push(&mut self, mut head: Head, write: impl FnOnce(&mut Vec<u8>)) -> (usize, usize) {
+    pub(crate) fn push(&mut self, mut head: FrameHeader, write: impl FnOnce(&mut Vec<u8>)) -> (usize, usize) {
         let at = self.bytes.len();
         if at == 0 {
             head.flags |= FIRST_OF_BATCH;
@@ -156,11 +156,11 @@ impl BatchBuf {
     }
 
     pub(crate) fn push_entry(&mut self, group: GroupId, entry: &Entry) -> (usize, usize) {
-        let head = |kind| Head::new(kind, group).with_log_id(Some(&entry.log_id));
+        let head = |kind| FrameHeader::new(kind, group).with_log_id(Some(&entry.log_id));
         match &entry.payload {
-            Payload::Blank => self.push(head(Kind::Blank), |_| {}),
-            Payload::Normal(Command(bytes)) => self.push(head(Kind::Normal), |out| out.extend_from_slice(bytes)),
-            Payload::Membership(m) => self.push(head(Kind::Membership), |out| codec::put_membership(out, m)),
+            Payload::Blank => self.push(head(FrameKind::Blank), |_| {}),
+            Payload::Normal(Command(bytes)) => self.push(head(FrameKind::Normal), |out| out.extend_from_slice(bytes)),
+            Payload::Membership(m) => self.push(head(FrameKind::Membership), |out| codec::put_membership(out, m)),
         }
     }
 }
@@ -176,7 +176,7 @@ pub(crate) fn entry_size(entry: &Entry) -> usize {
 
 /// A frame read from a segment.
 pub(crate) struct Frame<'a> {
-    pub(crate) head: Head,
+    pub(crate) head: FrameHeader,
     pub(crate) payload: &'a [u8],
     /// Size including padding, which is the distance to the next frame.
     pub(crate) size: usize,
@@ -193,7 +193,7 @@ pub(crate) fn claimed_batch(bytes: &[u8]) -> Option<u64> {
 pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     let mut input = Input(bytes);
     let (payload, sum) = (input.u32()? as usize, input.u32()?);
-    let kind = Kind::of(input.u8()?)?;
+    let kind = FrameKind::of(input.u8()?)?;
     let end = HEADER.checked_add(payload)?;
     if sum != crc(segment, bytes.get(BEFORE_CRC..end)?) ^ payload as u32 {
         return None;
@@ -202,7 +202,7 @@ pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     input.0 = input.0.get(6..)?;
     let (batch, group) = (input.u64()?, GroupId(input.u64()?));
     let (term, node, index) = (input.u64()?, input.u64()?, input.u64()?);
-    let head = Head { kind, flags, batch, group, term, node, index };
+    let head = FrameHeader { kind, flags, batch, group, term, node, index };
     Some(Frame { head, payload: &bytes[HEADER..end], size: size(payload) })
 }
 
@@ -210,9 +210,9 @@ impl Frame<'_> {
     /// Decodes the frame's entry; `None` if the frame is not an entry or is malformed.
     pub(crate) fn entry(&self, copy: impl FnOnce(&[u8]) -> Bytes) -> Option<Entry> {
         let payload = match self.head.kind {
-            Kind::Blank => Payload::Blank,
-            Kind::Normal => Payload::Normal(Command(copy(self.payload))),
-            Kind::Membership => Payload::Membership(codec::membership(&mut Input(self.payload))?),
+            FrameKind::Blank => Payload::Blank,
+            FrameKind::Normal => Payload::Normal(Command(copy(self.payload))),
+            FrameKind::Membership => Payload::Membership(codec::membership(&mut Input(self.payload))?),
             _ => return None,
         };
         Some(Entry { log_id: self.head.log_id()?, payload })

@@ -28,9 +28,9 @@ use tokio::sync::{Semaphore, oneshot};
 use super::error::RaftError;
 use super::frame::MAX_PAYLOAD;
 use super::index::GroupLog;
-use super::log::Shared;
+use super::log::LogContext;
 use super::machine;
-use super::transport::{Others, Raft, Router};
+use super::transport::{Raft, RemoteTransport, Router};
 use super::types::{Command, GroupId, ReplicaId, TypeConfig};
 use crate::model::NodeId;
 use crate::proto::v1::ReadIndexRequest;
@@ -40,19 +40,19 @@ const LEASE_RETRY: Duration = Duration::from_millis(20);
 const LEASE_RETRIES: usize = 100;
 
 /// For reads: total wait for a leader, retry interval, and timeout of one request.
-const READ_PATIENCE: Duration = Duration::from_secs(5);
+const READ_MAX_WAIT: Duration = Duration::from_secs(5);
 const READ_RETRY: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for a snapshot or purge after triggering it.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Entries retained before a snapshot for slightly lagging followers.
 const KEEP_FOR_FOLLOWERS: u64 = 128;
 
 /// A proposal that took effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Applied {
+pub struct AppliedEntry {
     pub index: u64,
     /// The state machine's reply.
     pub reply: Bytes,
@@ -61,14 +61,14 @@ pub struct Applied {
 /// A replica of a group; clones share it.
 #[derive(Clone)]
 pub struct Group {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: Arc<GroupInner>,
 }
 
-pub(crate) struct Inner {
+pub(crate) struct GroupInner {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<GroupLog>,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) applied: Arc<machine::Applied>,
+    pub(crate) shared: Arc<LogContext>,
+    pub(crate) applied: Arc<machine::AppliedIndex>,
     pub(crate) router: Arc<Router>,
     /// Node-wide budget for in-flight proposals, in bytes.
     pub(crate) inflight: Arc<Semaphore>,
@@ -77,17 +77,17 @@ pub(crate) struct Inner {
     /// Number of vote, pre-vote and leadership transfer requests received.
     pub(crate) candidacies: AtomicU64,
     /// Whether this replica sends heartbeats while it leads.
-    pub(crate) clock: AtomicBool,
+    pub(crate) timers_enabled: AtomicBool,
     /// Whether a task is retrying a leadership transfer.
-    pub(crate) going: AtomicBool,
+    pub(crate) is_transferring: AtomicBool,
 }
 
-type ReadAnswer = Result<u64, RaftError>;
+type ReadIndexResult = Result<u64, RaftError>;
 
 /// Read barriers waiting for the next round, and whether a round is running.
 #[derive(Default)]
 pub(crate) struct Barrier {
-    waiting: Vec<oneshot::Sender<ReadAnswer>>,
+    waiting: Vec<oneshot::Sender<ReadIndexResult>>,
     running: bool,
 }
 
@@ -123,7 +123,7 @@ impl Group {
 
     /// Replicates an entry and applies it. The caller gathers small writes into one entry; the payload is shared, never
     /// copied except into the log.
-    pub async fn propose(&self, entry: Bytes) -> Result<Applied, RaftError> {
+    pub async fn propose(&self, entry: Bytes) -> Result<AppliedEntry, RaftError> {
         let metrics = &self.inner.shared.metrics;
         metrics.proposals.inc();
         let result = self.try_propose(entry).await;
@@ -133,7 +133,7 @@ impl Group {
         result
     }
 
-    async fn try_propose(&self, entry: Bytes) -> Result<Applied, RaftError> {
+    async fn try_propose(&self, entry: Bytes) -> Result<AppliedEntry, RaftError> {
         let (inner, group) = (&*self.inner, self.id());
         let bytes = entry.len();
         if bytes > MAX_PAYLOAD {
@@ -146,7 +146,7 @@ impl Group {
         let _inflight = inner.inflight.acquire_many(permits).await.map_err(|_| self.unavailable("node is stopping"))?;
         for _ in 0..LEASE_RETRIES {
             let forward = match inner.raft.client_write(Command(entry.clone())).await {
-                Ok(done) => return Ok(Applied { index: done.log_id.index(), reply: done.data }),
+                Ok(done) => return Ok(AppliedEntry { index: done.log_id.index(), reply: done.data }),
                 Err(openraft::errors::RaftError::Fatal(e)) => return Err(self.fatal(&e)),
                 Err(openraft::errors::RaftError::APIError(ClientWriteError::ForwardToLeader(f))) => f,
                 Err(openraft::errors::RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
@@ -158,7 +158,7 @@ impl Group {
                 return Err(self.not_leader(forward));
             }
             // A read index request contacts the followers, which renews the lease.
-            if self.lead_read_index().await.is_err() {
+            if self.leader_read_index().await.is_err() {
                 tokio::time::sleep(LEASE_RETRY).await;
             }
         }
@@ -174,17 +174,17 @@ impl Group {
     /// locally. Returns the index it waited for. Concurrent callers share one round.
     pub async fn read_index(&self) -> Result<u64, RaftError> {
         self.inner.shared.metrics.read_indexes.inc();
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let start = {
             let mut barrier = self.inner.barrier.lock();
-            barrier.waiting.push(tell);
+            barrier.waiting.push(sender);
             !std::mem::replace(&mut barrier.running, true)
         };
         if start {
             let group = self.clone();
             tokio::spawn(async move { group.rounds().await });
         }
-        told.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
+        receiver.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
     }
 
     /// Runs rounds until no reader is waiting. A reader may only use a round that began after it arrived.
@@ -198,23 +198,23 @@ impl Group {
                 }
                 std::mem::take(&mut barrier.waiting)
             };
-            let answer = self.round().await;
+            let result = self.round().await;
             for reader in waiting {
                 // The reader may have been cancelled.
-                drop(reader.send(answer.clone()));
+                drop(reader.send(result.clone()));
             }
         }
     }
 
     /// Obtains a read index, retrying during a leader change.
-    async fn round(&self) -> ReadAnswer {
-        let deadline = self.inner.shared.clock.monotonic() + READ_PATIENCE;
+    async fn round(&self) -> ReadIndexResult {
+        let deadline = self.inner.shared.clock.monotonic() + READ_MAX_WAIT;
         loop {
-            let refused = match self.ask_read_index().await {
+            let refused = match self.try_read_index().await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
-                answer => return answer,
+                result => return result,
             };
-            let alone = self.inner.router.others().is_none();
+            let alone = self.inner.router.remote().is_none();
             // Retrying on a stopped replica is futile; the caller may try another node.
             let stopped = self.check_running().is_err();
             if alone || stopped || self.inner.shared.clock.monotonic() >= deadline {
@@ -225,42 +225,42 @@ impl Group {
     }
 
     /// Obtains a read index from the leader, local or remote, and waits until it is applied locally.
-    async fn ask_read_index(&self) -> ReadAnswer {
-        let (group, refused) = match self.lead_read_index().await {
+    async fn try_read_index(&self) -> ReadIndexResult {
+        let (group, refused) = match self.leader_read_index().await {
             Err(RaftError::NotLeader { group, leader }) => (group, leader),
-            answer => return answer,
+            result => return result,
         };
-        let elsewhere = refused.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.others());
-        let Some(((_, peer), others)) = elsewhere else {
+        let elsewhere = refused.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.remote());
+        let Some(((_, peer), transport)) = elsewhere else {
             return Err(RaftError::NotLeader { group, leader: refused });
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
-        let asked = self.ask_leader(peer.node, others);
-        let asked = tokio::time::timeout(READ_TIMEOUT, asked).await;
-        let index = asked.map_err(|_| unreachable(&"timed out"))??;
+        let response = self.remote_read_index(peer.node, transport);
+        let response = tokio::time::timeout(READ_TIMEOUT, response).await;
+        let index = response.map_err(|_| unreachable(&"timed out"))??;
         self.applied_at_least(index).await?;
         Ok(index)
     }
 
     /// Waits until this replica has applied the committed entry at `index`.
     pub(crate) async fn applied_at_least(&self, index: u64) -> Result<(), RaftError> {
-        let wait = self.inner.raft.wait(Some(READ_PATIENCE));
+        let wait = self.inner.raft.wait(Some(READ_MAX_WAIT));
         let applied = wait.applied_index_at_least(Some(index), "read index").await;
         applied.map(drop).map_err(|_| self.unavailable("the local replica did not catch up with its leader in time"))
     }
 
-    async fn ask_leader(&self, node: NodeId, others: &Others) -> ReadAnswer {
+    async fn remote_read_index(&self, node: NodeId, transport: &RemoteTransport) -> ReadIndexResult {
         let group = self.id();
-        let peers = match others {
-            Others::Peers(peers) => peers,
-            Others::Ways(ways) => return ways.read_index(node, group).await,
+        let peers = match transport {
+            RemoteTransport::Peers(peers) => peers,
+            RemoteTransport::SimulatedTransport(simulated) => return simulated.read_index(node, group).await,
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let mut client = peers.client(node).map_err(|e| unreachable(&e))?;
-        let asked = client
+        let response = client
             .read_index(ReadIndexRequest { group: group.0, want_members: false, replica: self.replica().0 })
             .await;
-        let reply = asked.map_err(|status| unreachable(&status.message()))?.into_inner();
+        let reply = response.map_err(|status| unreachable(&status.message()))?.into_inner();
         match reply.failure {
             Some(failure) => Err(RaftError::from_failure(group, failure)),
             None => Ok(reply.index),
@@ -268,7 +268,7 @@ impl Group {
     }
 
     /// Obtains a read index from this replica, which must be the leader; the request is never forwarded.
-    pub async fn lead_read_index(&self) -> ReadAnswer {
+    pub async fn leader_read_index(&self) -> ReadIndexResult {
         match self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.index()),
             Err(openraft::errors::RaftError::Fatal(e)) => Err(self.fatal(&e)),
@@ -295,7 +295,7 @@ impl Group {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
             // Retained entries must be served to any follower: openraft sends no snapshot in their place.
-            self.inner.log.leave_behind(self.not_needed(index));
+            self.inner.log.leave_behind(self.purge_limit(index));
             self.purge(index).await?;
         }
         Ok(index)
@@ -307,7 +307,7 @@ impl Group {
         loop {
             raft.trigger().snapshot().await.map_err(|e| self.fatal(&e))?;
             let covered = |m: &openraft::RaftMetrics<TypeConfig>| m.snapshot.filter(|s| s.index() >= target);
-            let waited = raft.wait(Some(ASK_AGAIN)).metrics(|m| covered(m).is_some(), "snapshot").await;
+            let waited = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(|m| covered(m).is_some(), "snapshot").await;
             if let Some(done) = waited.ok().and_then(|m| covered(&m)) {
                 return Ok(done.index());
             }
@@ -316,7 +316,7 @@ impl Group {
     }
 
     /// Lowers `upto` to retain the entries needed by replicas that are receiving a snapshot.
-    fn not_needed(&self, upto: u64) -> u64 {
+    fn purge_limit(&self, upto: u64) -> u64 {
         self.inner.log.needed_after().map_or(upto, |covered| upto.min(covered))
     }
 
@@ -324,14 +324,14 @@ impl Group {
     /// later.
     async fn purge(&self, upto: u64) -> Result<bool, RaftError> {
         let raft = &self.inner.raft;
-        let upto = self.not_needed(upto);
+        let upto = self.purge_limit(upto);
         if upto == 0 {
             // There is nothing to purge yet.
             return Ok(true);
         }
         raft.trigger().purge_log(upto).await.map_err(|e| self.fatal(&e))?;
         let purged = |m: &openraft::RaftMetrics<TypeConfig>| m.purged.is_some_and(|p| p.index() >= upto);
-        let done = raft.wait(Some(ASK_AGAIN)).metrics(purged, "purge").await.is_ok();
+        let done = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(purged, "purge").await.is_ok();
         self.check_running()?;
         Ok(done)
     }
@@ -344,11 +344,11 @@ impl Group {
     }
 
     /// Starts an election immediately, as if leadership had been transferred. The leader must be known to be down.
-    pub async fn succeed(&self) -> Result<(), RaftError> {
+    pub async fn force_election(&self) -> Result<(), RaftError> {
         let Some(vote) = self.inner.log.state.lock().vote else { return Ok(()) };
         let request = TransferLeaderRequest::new(vote, self.replica().0, None);
-        let taken = self.inner.raft.handle_transfer_leader(request).await.map_err(|e| self.fatal(&e))?;
-        taken.map_err(|e| self.unavailable(&e.to_string()))
+        let accepted = self.inner.raft.handle_transfer_leader(request).await.map_err(|e| self.fatal(&e))?;
+        accepted.map_err(|e| self.unavailable(&e.to_string()))
     }
 
     /// Stops this replica and keeps its log.

@@ -17,14 +17,15 @@ use super::group::Group;
 use super::transport::Raft;
 
 /// Triggers heartbeats on every leader whose timers are enabled, until `groups` returns `None` (the host was dropped).
-pub(super) async fn keep(every: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
-    let mut beats = tokio::time::interval(every);
+pub(super) async fn run(interval: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
+    let mut beats = tokio::time::interval(interval);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         beats.tick().await;
         let Some(groups) = groups() else { return };
-        let beating =
-            |group: &&Group| group.inner.clock.load(Ordering::Relaxed) && group.is_leader() && !group.is_alone();
+        let beating = |group: &&Group| {
+            group.inner.timers_enabled.load(Ordering::Relaxed) && group.is_leader() && !group.is_sole_replica()
+        };
         for group in groups.iter().filter(beating) {
             // Do not wait if the group's queue is full or its task has ended. `unconstrained` is needed because tokio
             // allows a task only 128 channel sends per poll, which would starve the remaining groups.
@@ -34,7 +35,7 @@ pub(super) async fn keep(every: Duration, groups: impl Fn() -> Option<Vec<Group>
 }
 
 /// Whether a replica is the only one of its group.
-pub(super) fn is_alone(raft: &Raft, replica: u64) -> bool {
+pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
     metrics.membership_config.nodes().all(|(id, _)| *id == replica)
@@ -45,7 +46,7 @@ pub(super) fn is_alone(raft: &Raft, replica: u64) -> bool {
 pub(super) async fn tick_when_not_alone(raft: Raft, replica: u64) {
     let mut changes = raft.server_metrics();
     loop {
-        let leads_alone = is_alone(&raft, replica) && raft.is_leader();
+        let leads_alone = is_sole_voter(&raft, replica) && raft.is_leader();
         raft.runtime_config().tick(!leads_alone);
         if changes.changed().await.is_err() {
             return;

@@ -26,15 +26,15 @@ use tokio::task::JoinHandle;
 
 use super::error::RaftError;
 use super::group::{self, Group};
-use super::heartbeat::{self, is_alone, tick_when_not_alone};
+use super::heartbeat::{self, is_sole_voter, tick_when_not_alone};
 use super::index::GroupLog;
-use super::log::{Log, Shared};
-use super::machine::Machine;
+use super::log::{Log, LogContext};
+use super::machine::MachineAdapter;
 use super::metrics::Metrics;
 use super::snapshot::{self, Snapshots};
 use super::state_machine::StateMachine;
 use super::store::LogStore;
-use super::transport::{Links, Raft, Router};
+use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
 use super::wire::Candidacy;
 use super::writer::WriterOptions;
@@ -43,10 +43,10 @@ use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
 
 /// Maximum number of groups snapshotted concurrently to shorten the log.
-const SNAPSHOTS: usize = 4;
+const SNAPSHOT_CONCURRENCY: usize = 4;
 
 /// How long a single-replica group may take to elect itself.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(30);
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone)]
 pub struct HostOptions {
@@ -98,23 +98,23 @@ pub enum Bootstrap {
 /// All groups of a node; clones share it.
 #[derive(Clone)]
 pub struct Host {
-    inner: Arc<Inner>,
+    inner: Arc<HostInner>,
 }
 
-struct Inner {
+struct HostInner {
     options: HostOptions,
     config: Arc<Config>,
     disk: Arc<dyn Disk>,
     rng: Arc<dyn Rng>,
     router: Arc<Router>,
     log: Arc<Log>,
-    shared: Arc<Shared>,
+    shared: Arc<LogContext>,
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// Held while a group starts, because shutting it down halfway would raise a spurious failure.
     starting: RwLock<()>,
     inflight: Arc<Semaphore>,
     trimmer: Mutex<Option<JoinHandle<()>>>,
-    takes_leads: AtomicBool,
+    accepts_leadership: AtomicBool,
 }
 
 impl Host {
@@ -139,7 +139,7 @@ impl Host {
         router: Arc<Router>,
     ) -> Result<Self, RaftError> {
         let config = Arc::new(raft_config(&options)?);
-        let shared = Shared::new(clock, metrics);
+        let shared = LogContext::new(clock, metrics);
         let writer = WriterOptions {
             segment_bytes: options.segment_bytes,
             log_bytes: options.snapshot_log_bytes,
@@ -162,9 +162,9 @@ impl Host {
         };
         let log = disk::blocking(&*disk, open).await.map_err(RaftError::fatal)??;
         let inflight = Arc::new(Semaphore::new(options.inflight_bytes));
-        let (groups, trimmer, takes_leads) = (Mutex::default(), Mutex::new(None), AtomicBool::new(false));
+        let (groups, trimmer, accepts_leadership) = (Mutex::default(), Mutex::new(None), AtomicBool::new(false));
         let host = Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(HostInner {
                 options,
                 config,
                 disk,
@@ -176,12 +176,12 @@ impl Host {
                 starting: RwLock::default(),
                 inflight,
                 trimmer,
-                takes_leads,
+                accepts_leadership,
             }),
         };
         let weak = Arc::downgrade(&host.inner);
         let groups = move || Some(Self { inner: weak.upgrade()? }.groups());
-        tokio::spawn(heartbeat::keep(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
+        tokio::spawn(heartbeat::run(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
         let weak = Arc::downgrade(&host.inner);
         *host.inner.trimmer.lock() = Some(tokio::spawn(async move {
             // Trims after each new segment, until the host is dropped.
@@ -214,36 +214,36 @@ impl Host {
         if inner.groups.lock().contains_key(&id) {
             return Err(RaftError::NoSuchGroup { group: id, reason: "is already started".into() });
         }
-        let (log, members) = self.join(id, bootstrap).await?;
+        let (log, members) = self.prepare_log(id, bootstrap).await?;
         let snapshots = self.snapshots(id);
         let newest = {
             let snapshots = snapshots.clone();
             disk::blocking(&*inner.disk, move || snapshots.newest()).await.map_err(RaftError::fatal)??
         };
         match newest.as_ref().and_then(|snapshot| snapshot.meta.last_log_id) {
-            Some(last) => inner.log.agree_with(&log, last).map_err(RaftError::fatal)?,
+            Some(last) => inner.log.align_with_snapshot(&log, last).map_err(RaftError::fatal)?,
             None if log.state.lock().purged.is_some() => {
-                let what = inner.options.dir.join("snapshots");
-                return Err(RaftError::corrupt(what.display(), format!("the snapshot of {} is missing", id.name())));
+                let dir = inner.options.dir.join("snapshots");
+                return Err(RaftError::corrupt(dir.display(), format!("the snapshot of {} is missing", id.name())));
             }
             None => {}
         }
-        let machine = Machine::new(machine, log.clone(), inner.shared.clone(), snapshots, newest);
+        let machine = MachineAdapter::new(machine, log.clone(), inner.shared.clone(), snapshots, newest);
         let applied = machine.applied();
-        let links = Links { router: inner.router.clone(), log: log.clone() };
+        let links = LinkFactory { router: inner.router.clone(), log: log.clone() };
         let store = LogStore { log: inner.log.clone(), group: log.clone() };
         let raft = Raft::new(log.replica, inner.config.clone(), links, store, machine).await;
         let raft = raft.map_err(|e| RaftError::fatal(format!("start group {id}: {e}")))?;
         inner.router.register(id, log.replica, raft.clone());
         let group = Group {
-            inner: Arc::new(group::Inner {
+            inner: Arc::new(group::GroupInner {
                 raft: raft.clone(),
                 log,
                 shared: inner.shared.clone(),
                 applied,
                 candidacies: AtomicU64::new(0),
-                clock: AtomicBool::new(true),
-                going: AtomicBool::new(false),
+                timers_enabled: AtomicBool::new(true),
+                is_transferring: AtomicBool::new(false),
                 router: inner.router.clone(),
                 inflight: inner.inflight.clone(),
                 inflight_limit: inner.options.inflight_bytes,
@@ -251,7 +251,7 @@ impl Host {
             }),
         };
         inner.groups.lock().insert(id, group.clone());
-        if let Err(e) = wake(&group, members).await {
+        if let Err(e) = activate(&group, members).await {
             // Unregister the group so that the start can be retried.
             inner.groups.lock().remove(&id);
             group.shutdown().await;
@@ -262,7 +262,7 @@ impl Host {
     }
 
     /// Returns the group's log, and the initial members to use if the group is uninitialised.
-    async fn join(
+    async fn prepare_log(
         &self,
         id: GroupId,
         bootstrap: Bootstrap,
@@ -349,10 +349,10 @@ impl Host {
 
     /// Releases the oldest segments if the log exceeds its size limit.
     async fn trim(&self) {
-        let Some(due) = self.inner.shared.extent().due else { return };
+        let Some(due) = self.inner.shared.usage().due else { return };
         let pinning = || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= due);
         stream::iter(pinning())
-            .for_each_concurrent(SNAPSHOTS, async |group| {
+            .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
                 let released = match group.snapshot_now().await {
                     Ok(_) if group.inner.log.oldest_segment() <= due => group.release_log().await,
                     done => done,
@@ -390,8 +390,8 @@ impl Host {
     }
 
     /// Bytes in all segments of the log.
-    pub fn log_extent(&self) -> u64 {
-        self.inner.shared.extent().live_bytes
+    pub fn log_bytes(&self) -> u64 {
+        self.inner.shared.usage().live_bytes
     }
 
     /// This machine's clock, in milliseconds since the Unix epoch.
@@ -410,13 +410,13 @@ impl Host {
     }
 
     /// Whether leadership may be transferred to this node: true from when it accepts writes until it stops.
-    pub fn takes_leads(&self) -> bool {
-        self.inner.takes_leads.load(Ordering::Relaxed)
+    pub fn accepts_leadership(&self) -> bool {
+        self.inner.accepts_leadership.load(Ordering::Relaxed)
     }
 
     /// Sets [`Host::accepts_leadership`], which is initially false.
-    pub fn take_leads(&self, takes: bool) {
-        self.inner.takes_leads.store(takes, Ordering::Relaxed);
+    pub fn set_accepts_leadership(&self, accepts: bool) {
+        self.inner.accepts_leadership.store(accepts, Ordering::Relaxed);
     }
 
     /// Stops all groups and closes the log.
@@ -464,7 +464,7 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
 }
 
 /// Initialises the group if necessary, then elects a sole replica or enables ticks.
-async fn wake(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(), RaftError> {
+async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(), RaftError> {
     let (id, raft) = (group.id(), &group.inner.raft);
     let failed = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
     let initialized = raft.is_initialized().await.map_err(|e| failed(&e))?;
@@ -475,7 +475,7 @@ async fn wake(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(),
             alone
         }
         _ => {
-            let alone = is_alone(raft, group.inner.log.replica);
+            let alone = is_sole_voter(raft, group.inner.log.replica);
             if alone {
                 raft.trigger().elect(false).await.map_err(|e| failed(&e))?;
             }
@@ -486,7 +486,7 @@ async fn wake(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(),
         raft.runtime_config().tick(true);
         return Ok(());
     }
-    raft.wait(Some(LEAD_TIMEOUT)).state(ServerState::Leader, "become leader").await.map_err(|e| failed(&e))?;
+    raft.wait(Some(SELF_ELECTION_TIMEOUT)).state(ServerState::Leader, "become leader").await.map_err(|e| failed(&e))?;
     group.read_index().await?;
     Ok(())
 }

@@ -18,10 +18,10 @@ use super::segment::Segment;
 use super::types::{Entry, GroupId, LeaderId, LogId, Vote, next_index};
 
 /// Minimum time that a replica has after a snapshot transfer to fetch the following entries.
-const READ_ON: Duration = Duration::from_secs(10);
+const MIN_CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct FrameLocation {
     pub(crate) segment: Arc<Segment>,
     pub(crate) offset: u64,
     /// Header and payload, without padding.
@@ -29,10 +29,10 @@ pub(crate) struct Place {
 }
 
 /// The index record of one log entry.
-pub(crate) struct Slot {
+pub(crate) struct EntrySlot {
     pub(crate) leader: LeaderId,
     pub(crate) cached: Option<Entry>,
-    pub(crate) place: Option<Place>,
+    pub(crate) location: Option<FrameLocation>,
 }
 
 /// One group's part of the log.
@@ -44,30 +44,32 @@ pub(crate) struct GroupLog {
     /// One past the last locally durable index.
     flushed: AtomicU64,
     /// Replicas whose log ends before this index receive a snapshot instead of entries.
-    left_behind: AtomicU64,
+    snapshot_below: AtomicU64,
     /// The target index of the last purge that a reading follower blocked.
-    released: AtomicU64,
+    blocked_purge: AtomicU64,
     /// Entries before this index are applied, and no other replica exists that could need them.
-    unread: AtomicU64,
+    evictable_below: AtomicU64,
     /// Per snapshot recipient: the snapshot's last index, and until when the following entries are retained.
-    sent_to: Mutex<BTreeMap<u64, (u64, Option<Instant>)>>,
+    recipients: Mutex<BTreeMap<u64, (u64, Option<Instant>)>>,
 }
 
 /// Retains the entries after a snapshot during its transfer, and for as long again. Otherwise a replica whose transfer
 /// outlasts the log's retention would need another snapshot straight away, and would never catch up.
-pub(crate) struct Kept {
+pub(crate) struct LogRetentionGuard {
     log: Arc<GroupLog>,
     replica: u64,
     begun: Instant,
     pub(crate) was_sent: bool,
 }
 
-impl Drop for Kept {
+impl Drop for LogRetentionGuard {
     fn drop(&mut self) {
-        let mut sent_to = self.log.sent_to.lock();
-        match sent_to.get_mut(&self.replica) {
-            Some((_, until)) if self.was_sent => *until = Some(Instant::now() + READ_ON.max(self.begun.elapsed())),
-            _ => drop(sent_to.remove(&self.replica)),
+        let mut recipients = self.log.recipients.lock();
+        match recipients.get_mut(&self.replica) {
+            Some((_, until)) if self.was_sent => {
+                *until = Some(Instant::now() + MIN_CATCH_UP_TIME.max(self.begun.elapsed()))
+            }
+            _ => drop(recipients.remove(&self.replica)),
         }
     }
 }
@@ -82,48 +84,57 @@ pub(crate) struct GroupState {
     pub(crate) committed_is_new: bool,
     pub(crate) purged: Option<LogId>,
     pub(crate) first: u64,
-    pub(crate) slots: VecDeque<Slot>,
+    pub(crate) slots: VecDeque<EntrySlot>,
 }
 
 impl GroupLog {
     pub(crate) fn new(id: GroupId, replica: u64, state: GroupState) -> Arc<Self> {
         let flushed = AtomicU64::new(next_index(state.last().as_ref()));
-        let (left_behind, released, unread, sent_to) = Default::default();
-        Arc::new(Self { id, replica, state: Mutex::new(state), flushed, left_behind, released, unread, sent_to })
+        let (snapshot_below, blocked_purge, evictable_below, recipients) = Default::default();
+        Arc::new(Self {
+            id,
+            replica,
+            state: Mutex::new(state),
+            flushed,
+            snapshot_below,
+            blocked_purge,
+            evictable_below,
+            recipients,
+        })
     }
 
     /// Records that this is the only replica and has applied everything before `next`.
     pub(crate) fn applied_alone(&self, next: u64) {
-        self.unread.store(next, Ordering::Relaxed);
+        self.evictable_below.store(next, Ordering::Relaxed);
     }
 
     /// Whether the state machine or a follower may still read the entry.
-    pub(crate) fn is_read(&self, index: u64) -> bool {
-        index >= self.unread.load(Ordering::Relaxed)
+    pub(crate) fn may_be_read(&self, index: u64) -> bool {
+        index >= self.evictable_below.load(Ordering::Relaxed)
     }
 
     /// Records that a reading follower blocks the purge up to `index`. Followers still behind the previous blocked
     /// purge now receive a snapshot instead of entries; the others have until the next call.
     pub(crate) fn leave_behind(&self, index: u64) {
-        self.left_behind.store(self.released.swap(index, Ordering::Relaxed), Ordering::Relaxed);
+        self.snapshot_below.store(self.blocked_purge.swap(index, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Retains the entries after a snapshot while it is being sent to `replica`.
-    pub(crate) fn keep_for(self: &Arc<Self>, replica: u64, covered: Option<&LogId>) -> Kept {
-        self.sent_to.lock().insert(replica, (covered.map_or(0, LogId::index), None));
-        Kept { log: self.clone(), replica, begun: Instant::now(), was_sent: false }
+    pub(crate) fn retain_for(self: &Arc<Self>, replica: u64, covered: Option<&LogId>) -> LogRetentionGuard {
+        self.recipients.lock().insert(replica, (covered.map_or(0, LogId::index), None));
+        LogRetentionGuard { log: self.clone(), replica, begun: Instant::now(), was_sent: false }
     }
 
     /// The index after which snapshot recipients need entries; `None` if there are no recipients.
     pub(crate) fn needed_after(&self) -> Option<u64> {
-        let (mut sent_to, now) = (self.sent_to.lock(), Instant::now());
-        sent_to.retain(|_, (_, until)| until.is_none_or(|until| until > now));
-        sent_to.values().map(|(covered, _)| *covered).min()
+        let (mut recipients, now) = (self.recipients.lock(), Instant::now());
+        recipients.retain(|_, (_, until)| until.is_none_or(|until| until > now));
+        recipients.values().map(|(covered, _)| *covered).min()
     }
 
     /// Whether a replica whose log ends at `last` should receive entries rather than a snapshot.
-    pub(crate) fn is_kept_for(&self, last: Option<&LogId>) -> bool {
-        last.map_or(0, LogId::index) >= self.left_behind.load(Ordering::Relaxed)
+    pub(crate) fn serves_entries_after(&self, last: Option<&LogId>) -> bool {
+        last.map_or(0, LogId::index) >= self.snapshot_below.load(Ordering::Relaxed)
     }
 
     /// The last locally durable index.
@@ -132,16 +143,16 @@ impl GroupLog {
     }
 
     /// Locates the entries in segments up to `segment`: about `budget` bytes of them, but at least one.
-    pub(crate) fn stored_up_to(&self, segment: u64, budget: usize) -> Vec<(LogId, Place)> {
+    pub(crate) fn stored_up_to(&self, segment: u64, budget: usize) -> Vec<(LogId, FrameLocation)> {
         let state = self.state.lock();
         let stored = state.slots.iter().enumerate().filter_map(|(at, slot)| {
-            let place = slot.place.as_ref().filter(|place| place.segment.number <= segment)?;
-            Some((LogId::new(slot.leader, state.first + at as u64), place.clone()))
+            let location = slot.location.as_ref().filter(|location| location.segment.number <= segment)?;
+            Some((LogId::new(slot.leader, state.first + at as u64), location.clone()))
         });
         let mut bytes = 0;
-        let fits = |(_, place): &(LogId, Place)| {
-            bytes += place.len as usize;
-            bytes <= budget || bytes == place.len as usize
+        let fits = |(_, location): &(LogId, FrameLocation)| {
+            bytes += location.len as usize;
+            bytes <= budget || bytes == location.len as usize
         };
         stored.take_while(fits).collect()
     }
@@ -149,17 +160,17 @@ impl GroupLog {
     /// The number of the oldest segment this group needs; `u64::MAX` if it needs none.
     pub(crate) fn oldest_segment(&self) -> u64 {
         let state = self.state.lock();
-        let places = state.slots.iter().filter_map(|slot| slot.place.as_ref());
-        places.map(|place| place.segment.number).min().unwrap_or(u64::MAX)
+        let locations = state.slots.iter().filter_map(|slot| slot.location.as_ref());
+        locations.map(|location| location.segment.number).min().unwrap_or(u64::MAX)
     }
 
     /// Records where an entry was durably written, replacing any earlier location.
-    pub(crate) fn written(&self, id: &LogId, place: Place) {
+    pub(crate) fn written(&self, id: &LogId, location: FrameLocation) {
         let mut state = self.state.lock();
         if let Some(slot) = state.slot_mut(id.index())
             && slot.leader == *id.committed_leader_id()
         {
-            slot.place = Some(place);
+            slot.location = Some(location);
         }
         self.flushed.fetch_max(id.index() + 1, Ordering::AcqRel);
     }
@@ -178,7 +189,7 @@ impl GroupLog {
     pub(crate) fn evict(&self, index: u64) {
         let mut state = self.state.lock();
         if let Some(slot) = state.slot_mut(index)
-            && slot.place.is_some()
+            && slot.location.is_some()
         {
             slot.cached = None;
         }
@@ -204,13 +215,13 @@ impl GroupState {
         slot.map(|slot| LogId::new(slot.leader, index)).or(self.purged.filter(|purged| purged.index() == index))
     }
 
-    fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+    fn slot_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
         let at = index.checked_sub(self.first)?;
         self.slots.get_mut(usize::try_from(at).ok()?)
     }
 
     /// Appends an entry. Returns the expected index as an error if `index` would leave a gap or overwrite an entry.
-    pub(crate) fn push(&mut self, index: u64, slot: Slot) -> Result<(), u64> {
+    pub(crate) fn push(&mut self, index: u64, slot: EntrySlot) -> Result<(), u64> {
         if self.slots.is_empty() {
             self.first = index;
         } else if index != self.next() {
@@ -221,13 +232,13 @@ impl GroupState {
     }
 
     /// Removes everything after `last`.
-    pub(crate) fn truncate_after(&mut self, last: Option<&LogId>) -> VecDeque<Slot> {
+    pub(crate) fn truncate_after(&mut self, last: Option<&LogId>) -> VecDeque<EntrySlot> {
         let keep = next_index(last).saturating_sub(self.first).min(self.slots.len() as u64);
         self.slots.split_off(keep as usize)
     }
 
     /// Removes everything up to `upto`, which may lie beyond the end.
-    pub(crate) fn purge(&mut self, upto: LogId) -> VecDeque<Slot> {
+    pub(crate) fn purge(&mut self, upto: LogId) -> VecDeque<EntrySlot> {
         if self.purged >= Some(upto) {
             return VecDeque::new();
         }

@@ -26,39 +26,39 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::error::RaftError;
 use super::frame;
-use super::index::{GroupLog, GroupState, Place, Slot};
+use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
 use super::metrics::Metrics;
 use super::recover;
 use super::segment::Segments;
 use super::types::{Entry, GroupId, LogId, Vote, next_index};
-use super::writer::{Done, FULL_DISK_RETRY, Op, What, Writer, WriterOptions};
+use super::writer::{FULL_DISK_RETRY, LogOp, LogOpKind, WriteCallback, Writer, WriterOptions};
 use crate::env::{Clock, Disk};
 
 /// Maximum bytes of entries carried over at once.
-const CARRIED_BYTES: usize = 1 << 20;
+const MAX_CARRY_OVER_BYTES: usize = 1 << 20;
 
 /// State shared by the writer, the host and the groups.
-pub(crate) struct Shared {
+pub(crate) struct LogContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
     fatal: watch::Sender<Option<String>>,
     stalled: AtomicBool,
     pub(crate) stopping: AtomicBool,
-    extent: Mutex<Extent>,
+    usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
     pub(crate) grown: Notify,
 }
 
 /// The log's newest segment and total size.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Extent {
+pub(crate) struct LogUsage {
     pub(crate) newest: u64,
     pub(crate) live_bytes: u64,
     /// Segments up to this number must be deleted to meet the size limit.
     pub(crate) due: Option<u64>,
 }
 
-impl Shared {
+impl LogContext {
     pub(crate) fn new(clock: Arc<dyn Clock>, metrics: Metrics) -> Arc<Self> {
         Arc::new(Self {
             clock,
@@ -66,7 +66,7 @@ impl Shared {
             fatal: watch::Sender::new(None),
             stalled: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
-            extent: Mutex::default(),
+            usage: Mutex::default(),
             grown: Notify::new(),
         })
     }
@@ -133,27 +133,27 @@ impl Shared {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_extent(&self, extent: Extent, segments: usize) {
+    pub(crate) fn set_usage(&self, usage: LogUsage, segments: usize) {
         self.metrics.log_segments.set(segments as i64);
-        self.metrics.log_live.set(extent.live_bytes as i64);
-        if std::mem::replace(&mut *self.extent.lock(), extent).newest != extent.newest {
+        self.metrics.log_live.set(usage.live_bytes as i64);
+        if std::mem::replace(&mut *self.usage.lock(), usage).newest != usage.newest {
             self.grown.notify_one();
         }
     }
 
-    pub(crate) fn extent(&self) -> Extent {
-        *self.extent.lock()
+    pub(crate) fn usage(&self) -> LogUsage {
+        *self.usage.lock()
     }
 }
 
 /// The log of a node.
 pub(crate) struct Log {
     groups: Mutex<HashMap<GroupId, Arc<GroupLog>>>,
-    queue: Mutex<Option<mpsc::Sender<Op>>>,
+    queue: Mutex<Option<mpsc::Sender<LogOp>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
     /// Wakes the writer when it runs as a task (in simulations).
     wake: Option<Arc<Notify>>,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<LogContext>,
 }
 
 impl Log {
@@ -162,7 +162,7 @@ impl Log {
         disk: Arc<dyn Disk>,
         dir: PathBuf,
         options: WriterOptions,
-        shared: Arc<Shared>,
+        shared: Arc<LogContext>,
     ) -> Result<Arc<Self>, RaftError> {
         disk.create_dir(&dir).map_err(RaftError::disk(format!("create log directory {}", dir.display())))?;
         let wake = disk.device_time().map(|_| Arc::new(Notify::new()));
@@ -215,14 +215,14 @@ impl Log {
         if self.groups.lock().contains_key(&id) {
             return Err(io::Error::other(format!("group {id} already exists")));
         }
-        self.write(&group, What::Created).await?;
+        self.write(&group, LogOpKind::Created).await?;
         self.groups.lock().insert(id, group.clone());
         Ok(group)
     }
 
     /// Deletes a group with all its entries; durable when it returns.
     pub(crate) async fn delete_group(&self, group: &Arc<GroupLog>) -> io::Result<()> {
-        self.write(group, What::Deleted).await?;
+        self.write(group, LogOpKind::Deleted).await?;
         let slots = std::mem::take(&mut group.state.lock().slots);
         drop(slots);
         self.groups.lock().remove(&group.id);
@@ -231,34 +231,38 @@ impl Log {
 
     /// Saves a vote; durable when it returns.
     pub(crate) async fn save_vote(&self, group: &Arc<GroupLog>, vote: Vote) -> io::Result<()> {
-        self.write(group, What::Vote(vote)).await
+        self.write(group, LogOpKind::Vote(vote)).await
     }
 
     /// Appends entries. They are readable on return, and durable when `done` is notified.
-    pub(crate) fn append(&self, group: &Arc<GroupLog>, entries: Vec<Entry>, done: Done) -> io::Result<()> {
+    pub(crate) fn append(&self, group: &Arc<GroupLog>, entries: Vec<Entry>, done: WriteCallback) -> io::Result<()> {
         {
             let mut state = group.state.lock();
             for entry in &entries {
                 let leader = *entry.log_id.committed_leader_id();
-                let slot = Slot { leader, cached: Some(entry.clone()), place: None };
+                let slot = EntrySlot { leader, cached: Some(entry.clone()), location: None };
                 state.push(entry.log_id.index(), slot).map_err(|want| {
                     io::Error::other(format!("BUG: append entry {}, expected index {want}", entry.log_id.index()))
                 })?;
             }
-            self.send(Op { group: group.clone(), what: What::Append(entries), done })
+            self.send(LogOp { group: group.clone(), kind: LogOpKind::Append(entries), done })
         }
     }
 
     /// Removes entries after `last`; ordered before later appends, durable with them.
     pub(crate) fn truncate_after(&self, group: &Arc<GroupLog>, last: Option<LogId>) -> io::Result<()> {
         let slots = group.state.lock().truncate_after(last.as_ref());
-        self.send(Op { group: group.clone(), what: What::TruncateAfter(last, slots), done: Done::Nobody })
+        self.send(LogOp {
+            group: group.clone(),
+            kind: LogOpKind::TruncateAfter(last, slots),
+            done: WriteCallback::Ignore,
+        })
     }
 
     /// Resets the log to start after a snapshot whose last entry it lacks. Installing a received snapshot does this
     /// too, but power may fail after the snapshot is durable and before the log is reset. openraft compares terms
     /// first, so it would prefer a log that ends before the snapshot but in a higher term.
-    pub(crate) fn agree_with(&self, group: &Arc<GroupLog>, snapshot: LogId) -> io::Result<()> {
+    pub(crate) fn align_with_snapshot(&self, group: &Arc<GroupLog>, snapshot: LogId) -> io::Result<()> {
         let state = group.state.lock();
         let (holds, purged) = (state.id_at(snapshot.index()) == Some(snapshot), state.purged);
         drop(state);
@@ -272,18 +276,18 @@ impl Log {
     /// Purges entries up to `upto`; their segments stay until the purge is durable.
     pub(crate) fn purge(&self, group: &Arc<GroupLog>, upto: LogId) -> io::Result<()> {
         let slots = group.state.lock().purge(upto);
-        self.send(Op { group: group.clone(), what: What::Purged(upto, slots), done: Done::Nobody })
+        self.send(LogOp { group: group.clone(), kind: LogOpKind::Purged(upto, slots), done: WriteCallback::Ignore })
     }
 
     /// Rewrites a group's entries from segments up to `segment` at the end of the log: about `budget` bytes, at most 1
     /// MiB. Returns the bytes written, or 0 if there were no such entries. Blocks briefly while reading.
     pub(crate) async fn carry_over(&self, group: &Arc<GroupLog>, segment: u64, budget: u64) -> io::Result<u64> {
-        let stored = group.stored_up_to(segment, CARRIED_BYTES.min(budget as usize));
-        let read = stored.iter().map(|(id, place)| self.read_stored(group.id, id, place));
+        let stored = group.stored_up_to(segment, MAX_CARRY_OVER_BYTES.min(budget as usize));
+        let read = stored.iter().map(|(id, location)| self.read_stored(group.id, id, location));
         let mut entries = read.collect::<io::Result<Vec<Entry>>>()?;
         // Unpin the segment, so that the commit that makes the copies durable can delete it.
         drop(stored);
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let bytes = {
             // Hold the lock until the copies are queued, or an entry truncated meanwhile would reappear on restart.
             let state = group.state.lock();
@@ -292,10 +296,14 @@ impl Log {
                 return Ok(0);
             }
             let bytes = entries.iter().map(frame::entry_size).sum::<usize>();
-            self.send(Op { group: group.clone(), what: What::CarryOver(entries), done: Done::Waiter(tell) })?;
+            self.send(LogOp {
+                group: group.clone(),
+                kind: LogOpKind::CarryOver(entries),
+                done: WriteCallback::Waiter(sender),
+            })?;
             bytes as u64
         };
-        told.await.map_err(|_| self.closed())??;
+        receiver.await.map_err(|_| self.closed())??;
         Ok(bytes)
     }
 
@@ -308,9 +316,9 @@ impl Log {
 
     /// Reads the available entries in `from..to`: about `budget` bytes at most, but at least one entry.
     pub(crate) fn read(&self, group: &GroupLog, from: u64, to: u64, budget: usize) -> io::Result<Vec<Entry>> {
-        enum Found {
+        enum EntrySource {
             Cached(Entry),
-            Stored(LogId, Place),
+            Stored(LogId, FrameLocation),
         }
         let mut found = VecDeque::new();
         {
@@ -319,10 +327,10 @@ impl Log {
             let mut bytes = 0;
             for index in from..to {
                 let Some(slot) = state.slots.get((index - state.first) as usize) else { break };
-                let (one, size) = match (&slot.cached, &slot.place) {
-                    (Some(entry), _) => (Found::Cached(entry.clone()), frame::entry_size(entry)),
-                    (None, Some(place)) => {
-                        (Found::Stored(LogId::new(slot.leader, index), place.clone()), place.len as usize)
+                let (one, size) = match (&slot.cached, &slot.location) {
+                    (Some(entry), _) => (EntrySource::Cached(entry.clone()), frame::entry_size(entry)),
+                    (None, Some(location)) => {
+                        (EntrySource::Stored(LogId::new(slot.leader, index), location.clone()), location.len as usize)
                     }
                     (None, None) => return Err(io::Error::other(format!("BUG: entry {index} has no location"))),
                 };
@@ -334,24 +342,24 @@ impl Log {
             }
         }
         let read = found.into_iter().map(|one| match one {
-            Found::Cached(entry) => Ok(entry),
-            Found::Stored(id, place) => self.read_stored(group.id, &id, &place),
+            EntrySource::Cached(entry) => Ok(entry),
+            EntrySource::Stored(id, location) => self.read_stored(group.id, &id, &location),
         });
         read.collect()
     }
 
-    fn read_stored(&self, group: GroupId, id: &LogId, place: &Place) -> io::Result<Entry> {
+    fn read_stored(&self, group: GroupId, id: &LogId, location: &FrameLocation) -> io::Result<Entry> {
         self.shared.metrics.log_reads.inc();
-        read_entry(group, id, place)
+        read_entry(group, id, location)
     }
 
-    async fn write(&self, group: &Arc<GroupLog>, what: What) -> io::Result<()> {
-        let (tell, told) = oneshot::channel();
-        self.send(Op { group: group.clone(), what, done: Done::Waiter(tell) })?;
-        told.await.map_err(|_| self.closed())?
+    async fn write(&self, group: &Arc<GroupLog>, kind: LogOpKind) -> io::Result<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.send(LogOp { group: group.clone(), kind, done: WriteCallback::Waiter(sender) })?;
+        receiver.await.map_err(|_| self.closed())?
     }
 
-    fn send(&self, op: Op) -> io::Result<()> {
+    fn send(&self, op: LogOp) -> io::Result<()> {
         match &*self.queue.lock() {
             Some(queue) => queue.send(op).map_err(|_| self.closed())?,
             None => return Err(self.closed()),
@@ -371,7 +379,7 @@ impl Log {
         self.shared.stopping.store(true, Ordering::Relaxed);
         for group in self.groups() {
             // An error here only loses commit indexes, which are recovered after the next start.
-            drop(self.send(Op { group, what: What::Flush, done: Done::Nobody }));
+            drop(self.send(LogOp { group, kind: LogOpKind::Flush, done: WriteCallback::Ignore }));
         }
         drop(self.queue.lock().take());
         if let Some(wake) = &self.wake {
@@ -397,15 +405,15 @@ impl Log {
 }
 
 /// Reads an entry from its segment.
-pub(crate) fn read_entry(group: GroupId, id: &LogId, place: &Place) -> io::Result<Entry> {
-    let mut bytes = vec![0; place.len as usize];
-    place.segment.file.read_exact_at(place.offset, &mut bytes)?;
+pub(crate) fn read_entry(group: GroupId, id: &LogId, location: &FrameLocation) -> io::Result<Entry> {
+    let mut bytes = vec![0; location.len as usize];
+    location.segment.file.read_exact_at(location.offset, &mut bytes)?;
     let bytes = Bytes::from(bytes);
-    let frame = frame::parse(&bytes, place.segment.number);
+    let frame = frame::parse(&bytes, location.segment.number);
     let entry = frame.filter(|f| f.head.group == group).and_then(|f| f.entry(|payload| bytes.slice_ref(payload)));
     entry.filter(|e| e.log_id == *id).ok_or_else(|| {
-        let what = format!("log segment {:016x}", place.segment.number);
-        RaftError::corrupt(what, format!("bad frame of group {group}, entry {id} at byte {}", place.offset)).into()
+        let file = format!("log segment {:016x}", location.segment.number);
+        RaftError::corrupt(file, format!("bad frame of group {group}, entry {id} at byte {}", location.offset)).into()
     })
 }
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::index::GroupLog;
-use super::log::{Log, Shared};
+use super::log::{Log, LogContext};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::{SnapshotWriter, StateMachine};
 use super::types::{Command, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig, next_index};
@@ -26,36 +26,36 @@ pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, Peer, SnapshotFile>
 
 /// The applied index of a state machine, shared with the group's handle.
 #[derive(Default)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedIndex {
     /// One more than the last applied index.
     next: AtomicU64,
 }
 
-impl Applied {
+impl AppliedIndex {
     pub(crate) fn index(&self) -> Option<u64> {
         self.next.load(Ordering::Acquire).checked_sub(1)
     }
 }
 
 /// A state machine with its snapshots.
-pub(crate) struct Machine {
+pub(crate) struct MachineAdapter {
     /// The mutex only provides `Sync`, which openraft requires; it is never contended.
     inner: Mutex<Box<dyn StateMachine>>,
     group: Arc<GroupLog>,
-    shared: Arc<Shared>,
+    shared: Arc<LogContext>,
     lag: Gauge,
     snapshots: Snapshots,
     current: Arc<Mutex<Option<SnapshotFile>>>,
     last: Option<LogId>,
     membership: StoredMembership,
-    applied: Arc<Applied>,
+    applied: Arc<AppliedIndex>,
 }
 
-impl Machine {
+impl MachineAdapter {
     pub(crate) fn new(
         inner: Box<dyn StateMachine>,
         group: Arc<GroupLog>,
-        shared: Arc<Shared>,
+        shared: Arc<LogContext>,
         snapshots: Snapshots,
         current: Option<SnapshotFile>,
     ) -> Self {
@@ -73,7 +73,7 @@ impl Machine {
         }
     }
 
-    pub(crate) fn applied(&self) -> Arc<Applied> {
+    pub(crate) fn applied(&self) -> Arc<AppliedIndex> {
         self.applied.clone()
     }
 
@@ -99,9 +99,9 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for MachineAdapter {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotJob;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.last, self.membership.clone()))
@@ -132,9 +132,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotJob {
         let meta = SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() };
-        Builder {
+        SnapshotJob {
             writer: Mutex::new(Some(self.inner.get_mut().snapshot())),
             meta,
             snapshots: self.snapshots.clone(),
@@ -152,7 +152,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             self.snapshots.blocking(move || snapshots.adopt(snapshot)).await?
         };
         self.restore(&snapshot)?;
-        renew(&self.current, snapshot);
+        replace_if_newer(&self.current, snapshot);
         Ok(())
     }
 
@@ -162,7 +162,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 }
 
 /// Replaces the current snapshot unless it is newer: one may have been received while a local one was being built.
-fn renew(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
+fn replace_if_newer(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
     let mut current = current.lock();
     if current.as_ref().is_none_or(|current| current.meta.last_log_id <= made.meta.last_log_id) {
         *current = Some(made);
@@ -170,16 +170,16 @@ fn renew(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
 }
 
 /// A captured state that has yet to be written to disk.
-pub(crate) struct Builder {
+pub(crate) struct SnapshotJob {
     /// The mutex only provides `Sync`, which openraft requires.
     writer: Mutex<Option<io::Result<SnapshotWriter>>>,
     meta: SnapshotMeta,
     snapshots: Snapshots,
     current: Arc<Mutex<Option<SnapshotFile>>>,
-    shared: Arc<Shared>,
+    shared: Arc<LogContext>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
@@ -195,7 +195,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         metrics.snapshots.inc();
         metrics.snapshot_bytes.inc_by(file.body_bytes);
         metrics.snapshot_seconds.observe(self.shared.clock.monotonic().saturating_sub(begun).as_secs_f64());
-        renew(&self.current, file.clone());
+        replace_if_newer(&self.current, file.clone());
         Ok(Snapshot { meta: file.meta.clone(), snapshot: file })
     }
 }

@@ -19,10 +19,10 @@ use super::types::{Peer, ReplicaId, StoredMembership, TypeConfig};
 use crate::model::NodeId;
 
 /// Maximum lag, in entries, of a replica that counts as caught up. Not zero, because the leader keeps appending.
-const CAUGHT_UP: u64 = 64;
+const MAX_CAUGHT_UP_LAG: u64 = 64;
 
 /// Interval at which an unfinished leadership transfer is retried.
-const TRANSFER_AGAIN: Duration = Duration::from_millis(500);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The membership of a group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,25 +31,25 @@ pub struct Members {
     pub voters: BTreeMap<ReplicaId, NodeId>,
     pub learners: BTreeMap<ReplicaId, NodeId>,
     /// The sets that must each provide a majority: two during joint consensus, otherwise one.
-    pub sides: Vec<BTreeSet<ReplicaId>>,
+    pub voter_sets: Vec<BTreeSet<ReplicaId>>,
 }
 
 impl Members {
     /// Whether a change of voters is under way.
     pub fn is_joint(&self) -> bool {
-        self.sides.len() > 1
+        self.voter_sets.len() > 1
     }
 }
 
-type Changed = Result<(), RaftError>;
+type ChangeResult = Result<(), RaftError>;
 
 fn members_in(stored: &StoredMembership) -> Members {
     let members = stored.membership();
     let votes: BTreeSet<u64> = members.voter_ids().collect();
     let all = members.nodes().map(|(id, peer)| (ReplicaId(*id), peer.node));
     let (voters, learners) = all.partition(|(id, _)| votes.contains(&id.0));
-    let sides = members.get_joint_config().iter().map(|side| side.iter().copied().map(ReplicaId).collect());
-    Members { voters, learners, sides: sides.collect() }
+    let voter_sets = members.get_joint_config().iter().map(|side| side.iter().copied().map(ReplicaId).collect());
+    Members { voters, learners, voter_sets: voter_sets.collect() }
 }
 
 impl Group {
@@ -69,17 +69,17 @@ impl Group {
 
     /// The committed membership; `None` while a change is uncommitted and could be lost with its leader. A replica that
     /// deleted itself because of such a change would remain a member, with its vote and entries gone.
-    pub fn decided_members(&self) -> Option<Members> {
+    pub fn committed_members(&self) -> Option<Members> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let is_decided = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
-        is_decided.then(|| members_in(&metrics.committed_membership_config))
+        let is_committed = metrics.membership_config.log_id() == metrics.committed_membership_config.log_id();
+        is_committed.then(|| members_in(&metrics.committed_membership_config))
     }
 
     /// The committed membership, if this replica is the confirmed leader.
-    pub async fn led_members(&self) -> Option<Members> {
-        self.lead_read_index().await.ok()?;
-        self.decided_members()
+    pub async fn members_if_leader(&self) -> Option<Members> {
+        self.leader_read_index().await.ok()?;
+        self.committed_members()
     }
 
     /// Whether `replica` is in this replica's latest membership.
@@ -110,35 +110,40 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index());
         let Some(replication) = &metrics.replication else { return BTreeSet::new() };
-        let close = |reached: &Option<super::types::LogId>| reached.is_some_and(|id| id.index() + CAUGHT_UP >= last);
+        let close =
+            |reached: &Option<super::types::LogId>| reached.is_some_and(|id| id.index() + MAX_CAUGHT_UP_LAG >= last);
         replication.iter().filter(|(_, reached)| close(reached)).map(|(id, _)| ReplicaId(*id)).collect()
     }
 
     /// Time since each replica last responded to this leader (`None` if it never has); empty on a non-leader.
-    pub fn silent_for(&self) -> BTreeMap<ReplicaId, Option<Duration>> {
+    pub fn time_since_response(&self) -> BTreeMap<ReplicaId, Option<Duration>> {
         let metrics = self.inner.raft.data_metrics();
         let metrics = metrics.borrow_watched();
-        let Some(heard) = &metrics.heartbeat else { return BTreeMap::new() };
-        heard.iter().map(|(id, at)| (ReplicaId(*id), at.map(|at| at.elapsed()))).collect()
+        let Some(heartbeats) = &metrics.heartbeat else { return BTreeMap::new() };
+        heartbeats.iter().map(|(id, at)| (ReplicaId(*id), at.map(|at| at.elapsed()))).collect()
     }
 
     /// The replicas that have never responded to this leader; empty on a non-leader.
-    pub fn unheard(&self) -> BTreeSet<ReplicaId> {
-        self.silent_for().into_iter().filter(|(_, silent)| silent.is_none()).map(|(replica, _)| replica).collect()
+    pub fn never_responded(&self) -> BTreeSet<ReplicaId> {
+        self.time_since_response()
+            .into_iter()
+            .filter(|(_, silent)| silent.is_none())
+            .map(|(replica, _)| replica)
+            .collect()
     }
 
     /// Adds a learner and starts replicating to it.
-    pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> Changed {
+    pub async fn add_learner(&self, replica: ReplicaId, node: NodeId) -> ChangeResult {
         self.change(ChangeMembers::AddNodes(BTreeMap::from([(replica.0, Peer { node })])), true).await
     }
 
     /// Replaces the voters with `voters`, which must already be members. Other voters leave the group.
-    pub async fn change_voters(&self, voters: &BTreeSet<ReplicaId>) -> Changed {
+    pub async fn change_voters(&self, voters: &BTreeSet<ReplicaId>) -> ChangeResult {
         let voters = voters.iter().map(|id| id.0).collect();
         self.change(ChangeMembers::ReplaceAllVoters(voters), false).await
     }
 
-    pub async fn remove_learners(&self, learners: &BTreeSet<ReplicaId>) -> Changed {
+    pub async fn remove_learners(&self, learners: &BTreeSet<ReplicaId>) -> ChangeResult {
         self.change(ChangeMembers::RemoveNodes(learners.iter().map(|id| id.0).collect()), false).await
     }
 
@@ -149,12 +154,12 @@ impl Group {
     }
 
     /// Gives a blank replica the initial members of its group; does nothing if the replica is initialised.
-    pub async fn found(&self, members: &BTreeMap<ReplicaId, Peer>) -> Changed {
+    pub async fn bootstrap(&self, members: &BTreeMap<ReplicaId, Peer>) -> ChangeResult {
         self.initialize(members.iter().map(|(replica, peer)| (replica.0, *peer)).collect()).await
     }
 
     /// Stores the initial members, which also starts an election.
-    pub(super) async fn initialize(&self, members: BTreeMap<u64, Peer>) -> Changed {
+    pub(super) async fn initialize(&self, members: BTreeMap<u64, Peer>) -> ChangeResult {
         use openraft::errors::{InitializeError, RaftError as Failed};
         match self.inner.raft.initialize(members).await {
             // `NotAllowed`: another initial member was faster and has already replicated to this one.
@@ -167,35 +172,35 @@ impl Group {
     /// Starts a leadership transfer to the voter `to` and notifies the others, without waiting for the result. Until it
     /// completes, this replica accepts no proposals and sends no heartbeats. Quiesced replicas would not notice that,
     /// so the request is retried.
-    pub async fn transfer_leader(&self, to: ReplicaId) -> Changed {
+    pub async fn transfer_leader(&self, to: ReplicaId) -> ChangeResult {
         if to == self.replica() {
             // A transfer to itself would never complete.
             return Ok(());
         }
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|e| self.fatal(&e))?;
-        if !self.inner.going.swap(true, Ordering::Relaxed) {
-            tokio::spawn(self.clone().transfer_again(to));
+        if !self.inner.is_transferring.swap(true, Ordering::Relaxed) {
+            tokio::spawn(self.clone().retry_transfer(to));
         }
         Ok(())
     }
 
-    async fn transfer_again(self, to: ReplicaId) {
+    async fn retry_transfer(self, to: ReplicaId) {
         let vote = || self.inner.log.state.lock().vote;
         let leads = vote();
         loop {
-            tokio::time::sleep(TRANSFER_AGAIN).await;
+            tokio::time::sleep(TRANSFER_RETRY_INTERVAL).await;
             let over = vote() != leads || !self.is_leader();
             if over || self.inner.raft.trigger().transfer_leader(to.0).await.is_err() {
                 break;
             }
         }
-        self.inner.going.store(false, Ordering::Relaxed);
+        self.inner.is_transferring.store(false, Ordering::Relaxed);
     }
 
-    async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> Changed {
+    async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> ChangeResult {
         use openraft::errors::RaftError as Failed;
         // The leader lease may have expired while the group was idle.
-        self.lead_read_index().await?;
+        self.leader_read_index().await?;
         match self.inner.raft.change_membership(change, retain).await {
             Ok(_) => Ok(()),
             Err(Failed::Fatal(e)) => Err(self.fatal(&e)),

@@ -7,20 +7,20 @@ use tokio::time::Instant;
 
 /// A limit on bytes per second, shared by all senders.
 #[derive(Default)]
-pub(crate) struct Pace {
+pub(crate) struct ByteThrottle {
     /// 0 means unlimited.
     bytes_per_second: u64,
     /// The earliest time at which the next sender may proceed.
     free_at: Mutex<Option<Instant>>,
 }
 
-impl Pace {
+impl ByteThrottle {
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second, free_at: Mutex::default() }
     }
 
     /// Reserves time for `bytes` and waits until all earlier reservations have elapsed.
-    pub(crate) async fn pass(&self, bytes: usize) {
+    pub(crate) async fn acquire(&self, bytes: usize) {
         if self.bytes_per_second == 0 {
             return;
         }
@@ -39,18 +39,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn several_senders_share_what_may_pass() {
-        let (pace, began) = (Pace::new(1000), Instant::now());
+    async fn senders_share_the_rate_limit() {
+        let (throttle, began) = (ByteThrottle::new(1000), Instant::now());
         let send = async || {
             for _ in 0..5 {
-                pace.pass(100).await;
+                throttle.acquire(100).await;
             }
         };
         futures::join!(send(), send());
         // The last chunk waits for the nine before it.
         assert_eq!(began.elapsed().as_millis(), 900);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let (idle, began) = (pace.pass(1).await, Instant::now());
+        let (idle, began) = (throttle.acquire(1).await, Instant::now());
         assert_eq!((idle, began.elapsed()), ((), Duration::ZERO), "unused capacity does not accumulate");
     }
 }

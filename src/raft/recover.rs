@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 use super::codec;
 use super::error::RaftError;
-use super::frame::{self, Frame, Kind};
-use super::index::{GroupLog, GroupState, Place, Slot};
-use super::log::Shared;
+use super::frame::{self, Frame, FrameKind};
+use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
+use super::log::LogContext;
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{GroupId, LeaderId, LogId, Vote, next_index};
 
 /// The state of the log after recovery.
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredLog {
     pub(crate) groups: Vec<Arc<GroupLog>>,
     /// All segments, oldest first, with their lengths; none is written to any more.
     pub(crate) segments: Vec<(Arc<Segment>, u64)>,
@@ -35,25 +35,25 @@ pub(crate) struct Recovered {
 /// The state built from the frames replayed so far.
 #[derive(Default)]
 pub(crate) struct Replay {
-    pub(crate) groups: HashMap<GroupId, Told>,
+    pub(crate) groups: HashMap<GroupId, RecoveredGroup>,
     pub(crate) last_batch: u64,
     /// Groups with a checkpoint or creation frame in the current segment. A segment needs one for each of its groups,
     /// because it may become the oldest.
-    pub(crate) told: HashSet<GroupId>,
+    pub(crate) checkpointed: HashSet<GroupId>,
 }
 
 /// The state of one group during replay.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct RecoveredGroup {
     pub(crate) replica: u64,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    pub(crate) entries: BTreeMap<u64, Slot>,
+    pub(crate) entries: BTreeMap<u64, EntrySlot>,
 }
 
 /// Reads all segments, truncates a torn tail and makes the remainder durable. Waits for space if the disk is full.
-pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered, RaftError> {
+pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<RecoveredLog, RaftError> {
     segments.remove_leftovers()?;
     let numbers = segments.numbers()?;
     let (mut replay, mut read, mut cut_bytes) = (Replay::default(), Vec::new(), 0);
@@ -96,13 +96,13 @@ pub(crate) fn recover(segments: &Segments, shared: &Shared) -> Result<Recovered,
         read.push((segment, end as u64));
         previous = Some((number, end as u64));
     }
-    let settle = |(id, told): (GroupId, Told)| {
-        let replica = told.replica;
+    let settle = |(id, group): (GroupId, RecoveredGroup)| {
+        let replica = group.replica;
         let corrupt = |reason| RaftError::corrupt(segments.dir().display(), format!("group {id}: {reason}"));
-        Ok(GroupLog::new(id, replica, told.settle().map_err(corrupt)?))
+        Ok(GroupLog::new(id, replica, group.into_state().map_err(corrupt)?))
     };
     let groups = replay.groups.into_iter().map(settle).collect::<Result<_, RaftError>>()?;
-    Ok(Recovered { groups, segments: read, last_batch: replay.last_batch, cut_bytes })
+    Ok(RecoveredLog { groups, segments: read, last_batch: replay.last_batch, cut_bytes })
 }
 
 /// The end offset of the segment before `number`.
@@ -119,7 +119,7 @@ pub(crate) fn trailing(bytes: &[u8]) -> u64 {
 impl Replay {
     /// Applies a segment's frames and returns their end offset.
     fn segment(&mut self, segment: &Arc<Segment>, bytes: &[u8], end: Option<u64>) -> Result<usize, String> {
-        self.told.clear();
+        self.checkpointed.clear();
         let mut at = HEADER;
         let stop = end.map_or(bytes.len(), |e| e as usize);
         while at < stop {
@@ -129,24 +129,25 @@ impl Replay {
                 next || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
             };
             // A final frame without its padding also counts as torn.
-            let whole = |f: &Frame<'_>| at + f.size <= bytes.len();
-            let Some(frame) = frame.filter(fits).filter(whole) else {
+            let is_complete = |f: &Frame<'_>| at + f.size <= bytes.len();
+            let Some(frame) = frame.filter(fits).filter(is_complete) else {
                 return match end {
                     Some(_) => Err(format!("bad frame at byte {at} of {stop}")),
                     None => self.torn(bytes, at, segment.number),
                 };
             };
             self.last_batch = frame.head.batch;
-            self.apply(&frame, Self::place(segment, at, &frame)).map_err(|why| format!("frame at byte {at}: {why}"))?;
+            self.apply(&frame, Self::location(segment, at, &frame))
+                .map_err(|why| format!("frame at byte {at}: {why}"))?;
             at += frame.size;
         }
         if end.is_some_and(|e| e as usize != at) { Err(format!("frames end at byte {at}, not {stop}")) } else { Ok(at) }
     }
 
     /// The location of the frame at byte `at` of a segment.
-    pub(crate) fn place(segment: &Arc<Segment>, at: usize, frame: &Frame<'_>) -> Place {
+    pub(crate) fn location(segment: &Arc<Segment>, at: usize, frame: &Frame<'_>) -> FrameLocation {
         let len = (frame::HEADER + frame.payload.len()) as u32;
-        Place { segment: Arc::clone(segment), offset: at as u64, len }
+        FrameLocation { segment: Arc::clone(segment), offset: at as u64, len }
     }
 
     /// Returns `at` as the end of the log if the bad frame there belongs to the last group commit. It may continue the
@@ -171,41 +172,41 @@ impl Replay {
     /// Points the entries of segment `from` at its copy `to`.
     fn moved(&mut self, from: &Arc<Segment>, to: &Arc<Segment>) {
         for group in self.groups.values_mut() {
-            let places = group.entries.values_mut().filter_map(|slot| slot.place.as_mut());
-            for place in places.filter(|place| Arc::ptr_eq(&place.segment, from)) {
-                place.segment = Arc::clone(to);
+            let locations = group.entries.values_mut().filter_map(|slot| slot.location.as_mut());
+            for location in locations.filter(|location| Arc::ptr_eq(&location.segment, from)) {
+                location.segment = Arc::clone(to);
             }
         }
     }
 
-    pub(crate) fn apply(&mut self, frame: &Frame<'_>, place: Place) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, frame: &Frame<'_>, location: FrameLocation) -> Result<(), String> {
         let head = &frame.head;
-        if !head.is_possible() {
+        if !head.has_valid_counters() {
             return Err("commit number, term or index is out of range".into());
         }
         match head.kind {
-            Kind::GroupCreated => return self.create(head.group, head.replica()),
-            Kind::Checkpoint => return self.checkpoint(head.group, frame.payload),
-            Kind::GroupDeleted => {
+            FrameKind::GroupCreated => return self.create(head.group, head.replica()),
+            FrameKind::Checkpoint => return self.checkpoint(head.group, frame.payload),
+            FrameKind::GroupDeleted => {
                 self.groups.remove(&head.group);
                 return Ok(());
             }
             _ => {}
         }
-        if !self.told.contains(&head.group) {
+        if !self.checkpointed.contains(&head.group) {
             return Err(format!("group {} without a checkpoint in this segment", head.group));
         }
         let group = self.groups.get_mut(&head.group).ok_or_else(|| format!("unknown group {}", head.group))?;
         let id = || head.log_id().ok_or_else(|| "no log id".to_owned());
         match head.kind {
-            Kind::Vote => {
+            FrameKind::Vote => {
                 let (term, node_id, committed) = head.vote();
                 group.vote = Some(Vote { leader_id: LeaderId { term, node_id }, committed });
             }
-            Kind::TruncateAfter => drop(group.entries.split_off(&next_index(head.log_id().as_ref()))),
-            Kind::Purged => group.purge(id()?),
-            Kind::Committed => group.committed = Some(id()?),
-            _ => return group.enter(id()?, place),
+            FrameKind::TruncateAfter => drop(group.entries.split_off(&next_index(head.log_id().as_ref()))),
+            FrameKind::Purged => group.purge(id()?),
+            FrameKind::Committed => group.committed = Some(id()?),
+            _ => return group.insert_entry(id()?, location),
         }
         Ok(())
     }
@@ -214,8 +215,8 @@ impl Replay {
         match self.groups.entry(group) {
             hash_map::Entry::Occupied(_) => Err(format!("group {group} is created twice")),
             hash_map::Entry::Vacant(slot) => {
-                slot.insert(Told { replica, ..Default::default() });
-                self.told.insert(group);
+                slot.insert(RecoveredGroup { replica, ..Default::default() });
+                self.checkpointed.insert(group);
                 Ok(())
             }
         }
@@ -223,7 +224,7 @@ impl Replay {
 
     fn checkpoint(&mut self, group: GroupId, payload: &[u8]) -> Result<(), String> {
         let check = codec::checkpoint(payload).ok_or("unreadable checkpoint")?;
-        self.told.insert(group);
+        self.checkpointed.insert(group);
         let known = self.groups.entry(group).or_default();
         (known.replica, known.vote, known.committed) = (check.replica, check.vote, check.committed);
         if let Some(purged) = check.purged {
@@ -233,13 +234,13 @@ impl Replay {
     }
 }
 
-impl Told {
-    fn enter(&mut self, id: LogId, place: Place) -> Result<(), String> {
+impl RecoveredGroup {
+    fn insert_entry(&mut self, id: LogId, location: FrameLocation) -> Result<(), String> {
         if id.index() < next_index(self.purged.as_ref()) {
             // The entry is covered by a purge that was replayed earlier.
             return Ok(());
         }
-        let slot = Slot { leader: *id.committed_leader_id(), cached: None, place: Some(place) };
+        let slot = EntrySlot { leader: *id.committed_leader_id(), cached: None, location: Some(location) };
         match self.entries.insert(id.index(), slot) {
             Some(other) if other.leader != *id.committed_leader_id() => {
                 Err(format!("entry {id} overwrites {}", LogId::new(other.leader, id.index())))
@@ -256,7 +257,7 @@ impl Told {
     }
 
     /// Returns the group's final state, or an error if its entries have a gap.
-    fn settle(self) -> Result<GroupState, String> {
+    fn into_state(self) -> Result<GroupState, String> {
         let first = next_index(self.purged.as_ref());
         if let Some((want, found)) = (first..).zip(self.entries.keys()).find(|(want, found)| want != *found) {
             return Err(format!("entry {want} is missing, found {found}"));
@@ -280,18 +281,18 @@ mod tests {
         Some(codec::log_id(term, node, index))
     }
 
-    fn told(purged: Option<LogId>, entries: impl IntoIterator<Item = u64>) -> Told {
-        let slot = || Slot { leader: LeaderId { term: 1, node_id: 1 }, cached: None, place: None };
+    fn told(purged: Option<LogId>, entries: impl IntoIterator<Item = u64>) -> RecoveredGroup {
+        let slot = || EntrySlot { leader: LeaderId { term: 1, node_id: 1 }, cached: None, location: None };
         let entries = entries.into_iter().map(|index| (index, slot())).collect();
-        Told { purged, entries, ..Default::default() }
+        RecoveredGroup { purged, entries, ..Default::default() }
     }
 
     #[test]
-    fn a_commit_record_of_entries_that_are_not_here_commits_none_of_those_that_are() {
+    fn commit_record_for_missing_entries_commits_nothing() {
         let settle = |purged: Option<LogId>, committed| {
             let first = next_index(purged.as_ref());
-            let told = Told { committed, ..told(purged, first..first + 5) };
-            told.settle().unwrap().committed
+            let told = RecoveredGroup { committed, ..told(purged, first..first + 5) };
+            told.into_state().unwrap().committed
         };
         assert_eq!(settle(None, log_id(1, 1, 3)), log_id(1, 1, 3));
         assert_eq!(settle(None, log_id(2, 2, 3)), None, "another leader's entry");
@@ -302,14 +303,14 @@ mod tests {
 
     #[test]
     fn a_hole_is_damage_at_the_end_of_the_log_only() {
-        assert!(told(None, [0, 1, 3]).settle().is_err());
-        assert!(told(log_id(1, 1, 4), [6]).settle().is_err());
+        assert!(told(None, [0, 1, 3]).into_state().is_err());
+        assert!(told(log_id(1, 1, 4), [6]).into_state().is_err());
         // The segments holding 125 to 252 are deleted. Replay sees a purge to 124, entry 254, then a purge to 252.
         let mut late = told(None, [253]);
         late.purge(log_id(1, 1, 124).unwrap());
         late.entries.extend(told(None, [254]).entries);
         late.purge(log_id(1, 1, 252).unwrap());
-        let state = late.settle().unwrap();
+        let state = late.into_state().unwrap();
         assert_eq!((state.first, state.slots.len(), state.next()), (253, 2, 255));
     }
 }

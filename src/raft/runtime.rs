@@ -61,7 +61,7 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         // openraft draws only a few numbers per group and election, so a new generator per draw is cheap enough.
-        let drawn = Seeded::scope(rng::drawn(), async { Seeded::thread_rng() }).now_or_never();
+        let drawn = Seeded::scope(rng::random_u64(), async { Seeded::thread_rng() }).now_or_never();
         drawn.unwrap_or_else(|| unreachable!("BUG: the future is always ready"))
     }
 

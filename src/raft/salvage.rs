@@ -13,10 +13,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::error::RaftError;
-use super::frame::{self, Head, Kind};
-use super::log::{Log, Shared, read_entry};
+use super::frame::{self, FrameHeader, FrameKind};
+use super::log::{Log, LogContext, read_entry};
 use super::metrics::Metrics;
-use super::recover::{Replay, Told, trailing};
+use super::recover::{RecoveredGroup, Replay, trailing};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::SnapshotWriter;
@@ -30,7 +30,7 @@ use crate::model::ids::NodeId;
 /// Granularity, in bytes, at which unreadable data is skipped.
 const SECTOR: usize = 4096;
 /// How many group commits may be missing between two frames.
-const MISSING_COMMITS: u64 = 1 << 32;
+const MAX_MISSING_COMMITS: u64 = 1 << 32;
 
 /// An unusable byte range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,11 +51,11 @@ pub struct Salvage {
     pub torn_bytes: u64,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    shared: Arc<Shared>,
-    groups: HashMap<GroupId, Told>,
+    shared: Arc<LogContext>,
+    groups: HashMap<GroupId, RecoveredGroup>,
 }
 
-pub enum Step<'a> {
+pub enum ReplayStep<'a> {
     /// A snapshot to restore.
     Restore(&'a mut dyn Read),
     /// An entry with its index.
@@ -66,7 +66,7 @@ pub enum Step<'a> {
 
 /// The result of replaying a group.
 #[derive(Debug, Clone, Default)]
-pub struct Replayed {
+pub struct ReplaySummary {
     /// Number of intact entries.
     pub entries: u64,
     /// Number of missing entries.
@@ -98,11 +98,11 @@ impl Salvage {
                 None => None,
             };
             let end = next.map(|next| next.previous_end as usize);
-            torn_bytes = replay.read_whole(&Arc::new(Segment { number, file }), &bytes, end, &mut damaged);
+            torn_bytes = replay.read_intact(&Arc::new(Segment { number, file }), &bytes, end, &mut damaged);
         }
         let gaps = numbers.windows(2).flat_map(|two| two[0] + 1..two[1]);
         damage.extend(gaps.take(1000).map(|number| Damage { file: segments.path(number), from: 0, to: u64::MAX }));
-        let (shared, segments) = (Shared::new(clock, metrics), numbers.len());
+        let (shared, segments) = (LogContext::new(clock, metrics), numbers.len());
         Ok(Self { damage, segments, torn_bytes, disk, dir, shared, groups: replay.groups })
     }
 
@@ -117,36 +117,37 @@ impl Salvage {
     pub fn replay(
         &mut self,
         id: GroupId,
-        each: &mut dyn FnMut(Step<'_>) -> io::Result<()>,
-    ) -> Result<Replayed, RaftError> {
+        each: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
+    ) -> Result<ReplaySummary, RaftError> {
         let failed = || RaftError::disk(format!("replay {}", id.name()));
-        let mut replayed = Replayed::default();
+        let mut replayed = ReplaySummary::default();
         if let Some(snapshot) = self.newest_snapshot(id)? {
-            each(Step::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(failed())?;
+            each(ReplayStep::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(failed())?;
             (replayed.last, replayed.membership) = (snapshot.meta.last_log_id, snapshot.meta.last_membership);
         }
-        let Some(told) = self.groups.get(&id) else { return Ok(replayed) };
+        let Some(recovered) = self.groups.get(&id) else { return Ok(replayed) };
         let mut next = next_index(replayed.last.as_ref());
-        for (index, slot) in told.entries.range(next..) {
+        for (index, slot) in recovered.entries.range(next..) {
             replayed.gap(&mut next, *index, each).map_err(failed())?;
-            let place = slot.place.as_ref().ok_or_else(|| RaftError::fatal("BUG: a replayed entry has no location"))?;
-            let entry = read_entry(id, &LogId::new(slot.leader, *index), place).map_err(failed())?;
+            let location =
+                slot.location.as_ref().ok_or_else(|| RaftError::fatal("BUG: a replayed entry has no location"))?;
+            let entry = read_entry(id, &LogId::new(slot.leader, *index), location).map_err(failed())?;
             match entry.payload {
                 Payload::Blank => {}
-                Payload::Normal(Command(bytes)) => each(Step::Entry(*index, &bytes)).map_err(failed())?,
+                Payload::Normal(Command(bytes)) => each(ReplayStep::Entry(*index, &bytes)).map_err(failed())?,
                 Payload::Membership(m) => replayed.membership = StoredMembership::new(Some(entry.log_id), m),
             }
             (replayed.last, next) = (Some(entry.log_id), index + 1);
             replayed.entries += 1;
         }
         // An undamaged log may simply not have received all committed entries yet.
-        let committed = told.committed.filter(|_| !self.damage.is_empty());
-        replayed.gap(&mut next, next_index(told.purged.max(committed).as_ref()), each).map_err(failed())?;
+        let committed = recovered.committed.filter(|_| !self.damage.is_empty());
+        replayed.gap(&mut next, next_index(recovered.purged.max(committed).as_ref()), each).map_err(failed())?;
         if next > next_index(replayed.last.as_ref()) {
             // The indexes of entries lost at the end must not be reused.
-            let first = LeaderId { term: 1, node_id: told.replica };
+            let first = LeaderId { term: 1, node_id: recovered.replica };
             let last = replayed.last.map(|last| *last.committed_leader_id());
-            let leader = told.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
+            let leader = recovered.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
             let leader = leader.max_by_key(|leader| leader.term).unwrap_or(first);
             replayed.last = Some(LogId::new(leader, next - 1));
         }
@@ -157,10 +158,10 @@ impl Salvage {
     fn newest_snapshot(&mut self, id: GroupId) -> Result<Option<SnapshotFile>, RaftError> {
         let dir = self.dir.join("snapshots");
         let snapshots = Snapshots::new(Arc::clone(&self.disk), Arc::clone(&self.shared), dir.clone(), id);
-        let tried = || RaftError::disk(format!("list snapshots in {}", dir.display()));
-        for name in snapshots.names().map_err(tried())?.into_iter().rev() {
+        let disk_error = || RaftError::disk(format!("list snapshots in {}", dir.display()));
+        for name in snapshots.names().map_err(disk_error())?.into_iter().rev() {
             let path = dir.join(name);
-            match snapshots.checked(&path) {
+            match snapshots.open_verified(&path) {
                 Ok(snapshot) => return Ok(Some(snapshot)),
                 Err(RaftError::Corrupt { .. } | RaftError::Disk { .. }) => {
                     let damage = Damage { file: path, from: 0, to: u64::MAX };
@@ -175,12 +176,17 @@ impl Salvage {
     }
 }
 
-impl Replayed {
+impl ReplaySummary {
     /// Reports the entries in `next..upto` as lost, if there are any.
-    fn gap(&mut self, next: &mut u64, upto: u64, each: &mut dyn FnMut(Step<'_>) -> io::Result<()>) -> io::Result<()> {
+    fn gap(
+        &mut self,
+        next: &mut u64,
+        upto: u64,
+        each: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let lost = upto.saturating_sub(*next);
         (self.lost, *next) = (self.lost + lost, upto.max(*next));
-        if lost > 0 { each(Step::Lost(lost)) } else { Ok(()) }
+        if lost > 0 { each(ReplayStep::Lost(lost)) } else { Ok(()) }
     }
 }
 
@@ -200,7 +206,7 @@ fn read_sectors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 impl Replay {
     /// Applies the intact frames of a segment, up to `end` if known, and reports the ranges between them to `damaged`.
     /// Returns the size of an incomplete final write, which an ordinary crash can also leave.
-    fn read_whole(
+    fn read_intact(
         &mut self,
         segment: &Arc<Segment>,
         bytes: &[u8],
@@ -210,18 +216,18 @@ impl Replay {
         let (mut at, mut bad_from) = (HEADER, None);
         let stop = end.map_or(bytes.len(), |end| end.min(bytes.len()));
         while at < stop {
-            let possible = self.last_batch..self.last_batch + MISSING_COMMITS;
+            let possible = self.last_batch..self.last_batch + MAX_MISSING_COMMITS;
             let rest = &bytes[at..];
             let is_possible = frame::claimed_batch(rest).is_some_and(|batch| possible.contains(&batch));
             let frame = if is_possible { frame::parse(rest, segment.number) } else { None };
-            match frame.filter(|frame| frame.head.is_possible() && at + frame.size <= bytes.len()) {
+            match frame.filter(|frame| frame.head.has_valid_counters() && at + frame.size <= bytes.len()) {
                 Some(frame) => {
                     if let Some(from) = bad_from.take() {
                         damaged(from, at);
                     }
                     self.last_batch = frame.head.batch;
-                    self.make_room_for(&frame.head);
-                    if self.apply(&frame, Self::place(segment, at, &frame)).is_err() {
+                    self.prepare_for(&frame.head);
+                    if self.apply(&frame, Self::location(segment, at, &frame)).is_err() {
                         damaged(at, at + frame.size);
                     }
                     at += frame.size;
@@ -244,17 +250,20 @@ impl Replay {
 
     /// Prepares for a frame that depends on a lost one: creates its group, or removes the state it replaces. In a
     /// single-node cluster, the local replica is the leader that the frame names.
-    fn make_room_for(&mut self, head: &Head) {
+    fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
-            Kind::Checkpoint | Kind::GroupDeleted => return,
-            Kind::GroupCreated => drop(self.groups.remove(&head.group)),
+            FrameKind::Checkpoint | FrameKind::GroupDeleted => return,
+            FrameKind::GroupCreated => drop(self.groups.remove(&head.group)),
             _ => {
-                self.told.insert(head.group);
+                self.checkpointed.insert(head.group);
                 let replica = head.replica();
-                let told = self.groups.entry(head.group).or_insert_with(|| Told { replica, ..Told::default() });
+                let recovered = self
+                    .groups
+                    .entry(head.group)
+                    .or_insert_with(|| RecoveredGroup { replica, ..RecoveredGroup::default() });
                 let Some(id) = head.log_id().filter(|_| head.is_entry()) else { return };
-                if told.entries.get(&id.index()).is_some_and(|slot| slot.leader != *id.committed_leader_id()) {
-                    told.entries.remove(&id.index());
+                if recovered.entries.get(&id.index()).is_some_and(|slot| slot.leader != *id.committed_leader_id()) {
+                    recovered.entries.remove(&id.index());
                 }
             }
         }
@@ -265,7 +274,7 @@ impl Replay {
 pub struct NewLog {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<LogContext>,
     log: Arc<Log>,
     node: NodeId,
 }
@@ -279,7 +288,7 @@ impl NewLog {
         metrics: Metrics,
     ) -> Result<Self, RaftError> {
         let options = WriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
-        let (shared, snapshots) = (Shared::new(clock, metrics), dir.join("snapshots"));
+        let (shared, snapshots) = (LogContext::new(clock, metrics), dir.join("snapshots"));
         let made = disk.create_dir(&snapshots);
         made.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
         let log = Log::open(Arc::clone(&disk), dir.join("log"), options, Arc::clone(&shared))?;
@@ -291,16 +300,16 @@ impl NewLog {
         &self,
         salvage: &Salvage,
         id: GroupId,
-        replayed: &Replayed,
+        replayed: &ReplaySummary,
         state: SnapshotWriter,
     ) -> Result<(), RaftError> {
         let failed = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
-        let Some(told) = salvage.groups.get(&id) else { return Ok(()) };
-        let group = self.log.create_group(id, told.replica).await.map_err(failed())?;
+        let Some(recovered) = salvage.groups.get(&id) else { return Ok(()) };
+        let group = self.log.create_group(id, recovered.replica).await.map_err(failed())?;
         // The term of a replica's vote is never below that of its last entry.
         let held = replayed.last.map(|last| Vote { leader_id: *last.committed_leader_id(), committed: false });
         let term = |vote: &Vote| vote.leader_id.term;
-        if let Some(vote) = [told.vote, held].into_iter().flatten().max_by_key(term) {
+        if let Some(vote) = [recovered.vote, held].into_iter().flatten().max_by_key(term) {
             self.log.save_vote(&group, vote).await.map_err(failed())?;
         }
         let Some(last) = replayed.last else { return Ok(()) };
@@ -308,8 +317,10 @@ impl NewLog {
             Some(_) => replayed.membership.clone(),
             // The membership was lost with the first entries. Recreate it, or no leader could be elected.
             None => {
-                let (voters, peers) =
-                    (BTreeSet::from([told.replica]), BTreeMap::from([(told.replica, Peer { node: self.node })]));
+                let (voters, peers) = (
+                    BTreeSet::from([recovered.replica]),
+                    BTreeMap::from([(recovered.replica, Peer { node: self.node })]),
+                );
                 let alone = Membership::new(vec![voters], peers);
                 StoredMembership::new(
                     Some(last),
@@ -321,7 +332,7 @@ impl NewLog {
         let (disk, shared) = (Arc::clone(&self.disk), Arc::clone(&self.shared));
         let snapshots = Snapshots::new(disk, shared, self.dir.join("snapshots"), id);
         snapshots.save(&meta, state).map_err(failed())?;
-        self.log.agree_with(&group, last).map_err(failed())
+        self.log.align_with_snapshot(&group, last).map_err(failed())
     }
 
     /// Makes the new log durable and closes it.

@@ -94,16 +94,16 @@ impl Segments {
     /// Removes temporary files left by interrupted operations.
     pub(crate) fn remove_leftovers(&self) -> Result<(), RaftError> {
         for name in self.names()?.iter().filter(|name| name.ends_with(".tmp")) {
-            self.disk.remove(&self.dir.join(name)).map_err(self.listed())?;
+            self.disk.remove(&self.dir.join(name)).map_err(self.list_error())?;
         }
         Ok(())
     }
 
     fn names(&self) -> Result<Vec<String>, RaftError> {
-        self.disk.list(&self.dir).map_err(self.listed())
+        self.disk.list(&self.dir).map_err(self.list_error())
     }
 
-    fn listed(&self) -> impl FnOnce(io::Error) -> RaftError + use<> {
+    fn list_error(&self) -> impl FnOnce(io::Error) -> RaftError + use<> {
         RaftError::disk(format!("list log segments in {}", self.dir.display()))
     }
 

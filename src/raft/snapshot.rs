@@ -17,16 +17,16 @@ use parking_lot::Mutex;
 
 use super::codec::{self, Input};
 use super::error::RaftError;
-use super::log::Shared;
+use super::log::LogContext;
 use super::types::{GroupId, SnapshotMeta, next_index};
 use super::writer::FULL_DISK_RETRY;
 use crate::env::disk::{self, Disk, DiskFile};
 
 const MAGIC: &[u8; 8] = b"MLRAFTS1";
 /// Size of the fixed header: magic, group, and the length and CRC of the metadata.
-const HEAD: usize = 24;
+const HEADER_BYTES: usize = 24;
 /// Bytes after the body: its length, its CRC, padding.
-const TAIL: usize = 16;
+const TRAILER_BYTES: usize = 16;
 const CHUNK: usize = 256 << 10;
 /// Suffix of incomplete files.
 const TEMP: &str = ".tmp";
@@ -40,14 +40,14 @@ pub(crate) struct SnapshotFile {
     pub(crate) body_bytes: u64,
     body_crc: u32,
     /// The temporary file of a received snapshot that has not been adopted yet.
-    temporary: Option<Arc<Temporary>>,
+    temporary: Option<Arc<TempFileGuard>>,
 }
 
 /// The snapshots of one group.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
-    shared: Arc<Shared>,
+    shared: Arc<LogContext>,
     dir: PathBuf,
     group: GroupId,
     /// Serialises renames, because a replica may build one snapshot while installing another.
@@ -55,7 +55,7 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(disk: Arc<dyn Disk>, shared: Arc<Shared>, dir: PathBuf, group: GroupId) -> Self {
+    pub(crate) fn new(disk: Arc<dyn Disk>, shared: Arc<LogContext>, dir: PathBuf, group: GroupId) -> Self {
         Self { disk, shared, dir, group, naming: Arc::default() }
     }
 
@@ -80,15 +80,15 @@ impl Snapshots {
 
     /// Opens and verifies the newest snapshot, and removes older ones.
     pub(crate) fn newest(&self) -> Result<Option<SnapshotFile>, RaftError> {
-        let tried = || RaftError::disk(format!("list snapshots in {}", self.dir.display()));
-        let Some(name) = self.names().map_err(tried())?.pop() else { return Ok(None) };
-        let found = self.checked(&self.dir.join(&name))?;
-        self.remove_others(&name).map_err(tried())?;
+        let disk_error = || RaftError::disk(format!("list snapshots in {}", self.dir.display()));
+        let Some(name) = self.names().map_err(disk_error())?.pop() else { return Ok(None) };
+        let found = self.open_verified(&self.dir.join(&name))?;
+        self.remove_others(&name).map_err(disk_error())?;
         Ok(Some(found))
     }
 
     /// Opens and verifies a snapshot.
-    pub(crate) fn checked(&self, path: &Path) -> Result<SnapshotFile, RaftError> {
+    pub(crate) fn open_verified(&self, path: &Path) -> Result<SnapshotFile, RaftError> {
         let found = SnapshotFile::open(&*self.disk, path, self.group)?;
         found.check(path)?;
         Ok(found)
@@ -113,7 +113,7 @@ impl Snapshots {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{}received-{number}{TEMP}", self.prefix()));
-        let temp = Arc::new(Temporary { disk: self.disk.clone(), path, is_kept: AtomicBool::new(false) });
+        let temp = Arc::new(TempFileGuard { disk: self.disk.clone(), path, is_kept: AtomicBool::new(false) });
         let snapshot = self.write(&temp.path, meta, false, write)?;
         Ok(SnapshotFile { temporary: Some(temp), ..snapshot })
     }
@@ -156,14 +156,14 @@ impl Snapshots {
     fn name(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let name = self.name_of(meta);
         let _naming = self.naming.lock();
-        self.patiently(true, || self.disk.rename(temp, &self.dir.join(&name)))?;
-        self.patiently(true, || self.disk.sync_dir(&self.dir))?;
+        self.retry_if_full(true, || self.disk.rename(temp, &self.dir.join(&name)))?;
+        self.retry_if_full(true, || self.disk.sync_dir(&self.dir))?;
         self.remove_others(&self.names()?.pop().unwrap_or(name))
     }
 
     /// Runs `attempt`; if `waits` is set, retries while the disk is full.
-    fn patiently<T>(&self, waits: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        let mut said = false;
+    fn retry_if_full<T>(&self, waits: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        let mut warned = false;
         loop {
             let e = match attempt() {
                 Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
@@ -172,8 +172,8 @@ impl Snapshots {
             if !waits || self.shared.is_stopping() {
                 return Err(e);
             }
-            if !said {
-                said = true;
+            if !warned {
+                warned = true;
                 self.shared.metrics.snapshots_failed.inc();
                 tracing::warn!(group = %self.group, "snapshot is waiting for disk space, the log cannot be shortened");
             }
@@ -189,26 +189,30 @@ impl Snapshots {
         waits: bool,
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<SnapshotFile> {
-        let mut words = Vec::new();
-        codec::put_snapshot_meta(&mut words, meta.last_log_id.as_ref(), &meta.last_membership);
+        let mut encoded_meta = Vec::new();
+        codec::put_snapshot_meta(&mut encoded_meta, meta.last_log_id.as_ref(), &meta.last_membership);
         let mut head = MAGIC.to_vec();
         head.extend_from_slice(&self.group.0.to_le_bytes());
-        head.extend_from_slice(&(words.len() as u32).to_le_bytes());
-        head.extend_from_slice(&crc32fast::hash(&words).to_le_bytes());
-        head.extend_from_slice(&words);
+        head.extend_from_slice(&(encoded_meta.len() as u32).to_le_bytes());
+        head.extend_from_slice(&crc32fast::hash(&encoded_meta).to_le_bytes());
+        head.extend_from_slice(&encoded_meta);
 
-        let file = self.patiently(waits, || self.disk.create(path))?;
-        let write_at = |at, bytes: &[u8]| self.patiently(waits, || file.write_at(at, bytes));
+        let file = self.retry_if_full(waits, || self.disk.create(path))?;
+        let write_at = |at, bytes: &[u8]| self.retry_if_full(waits, || file.write_at(at, bytes));
         write_at(0, &head)?;
         let body_at = head.len() as u64;
-        let mut body =
-            Body { write_at: &write_at, at: body_at, buf: Vec::with_capacity(CHUNK), crc: crc32fast::Hasher::new() };
+        let mut body = BodyWriter {
+            write_at: &write_at,
+            at: body_at,
+            buf: Vec::with_capacity(CHUNK),
+            crc: crc32fast::Hasher::new(),
+        };
         write(&mut body)?;
         body.flush()?;
         let (body_bytes, body_crc) = (body.at - body_at, body.crc.clone().finalize());
         let mut tail = body_bytes.to_le_bytes().to_vec();
         tail.extend_from_slice(&body_crc.to_le_bytes());
-        tail.resize(TAIL, 0);
+        tail.resize(TRAILER_BYTES, 0);
         write_at(body_at + body_bytes, &tail)?;
         file.sync()?;
         Ok(SnapshotFile { file, meta: meta.clone(), body_at, body_bytes, body_crc, temporary: None })
@@ -237,13 +241,13 @@ pub(crate) fn remove_orphans(disk: &dyn Disk, dir: &Path, is_known: impl Fn(Grou
 }
 
 /// Deletes a temporary file on drop, unless the file was renamed to be kept.
-struct Temporary {
+struct TempFileGuard {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     is_kept: AtomicBool,
 }
 
-impl Drop for Temporary {
+impl Drop for TempFileGuard {
     fn drop(&mut self) {
         if !self.is_kept.load(Ordering::Relaxed)
             && let Err(e) = self.disk.remove(&self.path)
@@ -254,14 +258,14 @@ impl Drop for Temporary {
 }
 
 /// Streams a body into its file.
-struct Body<'a> {
+struct BodyWriter<'a> {
     write_at: &'a dyn Fn(u64, &[u8]) -> io::Result<()>,
     at: u64,
     buf: Vec<u8>,
     crc: crc32fast::Hasher,
 }
 
-impl Write for Body<'_> {
+impl Write for BodyWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let n = bytes.len().min(CHUNK - self.buf.len());
         self.buf.extend_from_slice(&bytes[..n]);
@@ -282,32 +286,33 @@ impl Write for Body<'_> {
 
 impl SnapshotFile {
     fn open(disk: &dyn Disk, path: &Path, group: GroupId) -> Result<Self, RaftError> {
-        let corrupt = |why: &str| RaftError::corrupt(path.display(), why);
-        let tried = || RaftError::disk(format!("read snapshot {}", path.display()));
-        let file = disk.open(path).map_err(tried())?;
-        let len = file.len().map_err(tried())?;
-        if len < (HEAD + TAIL) as u64 {
+        let corrupt = |reason: &str| RaftError::corrupt(path.display(), reason);
+        let disk_error = || RaftError::disk(format!("read snapshot {}", path.display()));
+        let file = disk.open(path).map_err(disk_error())?;
+        let len = file.len().map_err(disk_error())?;
+        if len < (HEADER_BYTES + TRAILER_BYTES) as u64 {
             return Err(corrupt("too short"));
         }
-        let (mut head, mut tail) = ([0; HEAD], [0; TAIL]);
-        file.read_exact_at(0, &mut head).map_err(tried())?;
-        file.read_exact_at(len - TAIL as u64, &mut tail).map_err(tried())?;
+        let (mut head, mut tail) = ([0; HEADER_BYTES], [0; TRAILER_BYTES]);
+        file.read_exact_at(0, &mut head).map_err(disk_error())?;
+        file.read_exact_at(len - TRAILER_BYTES as u64, &mut tail).map_err(disk_error())?;
         let numbers = |mut i: Input<'_>| Some((i.u64()?, i.u32()?, i.u32()?));
         let (owner, meta_bytes, meta_crc) = numbers(Input(&head[8..])).ok_or_else(|| corrupt("too short"))?;
         if head[..8] != *MAGIC || owner != group.0 {
             return Err(corrupt("not a snapshot of this group"));
         }
         let (body_bytes, body_crc, _) = numbers(Input(&tail)).ok_or_else(|| corrupt("too short"))?;
-        let body_at = HEAD as u64 + u64::from(meta_bytes);
-        if Some(len) != body_at.checked_add(body_bytes).and_then(|n| n.checked_add(TAIL as u64)) {
+        let body_at = HEADER_BYTES as u64 + u64::from(meta_bytes);
+        if Some(len) != body_at.checked_add(body_bytes).and_then(|n| n.checked_add(TRAILER_BYTES as u64)) {
             return Err(corrupt("length does not match its parts"));
         }
-        let mut words = vec![0; meta_bytes as usize];
-        file.read_exact_at(HEAD as u64, &mut words).map_err(tried())?;
-        if crc32fast::hash(&words) != meta_crc {
+        let mut encoded_meta = vec![0; meta_bytes as usize];
+        file.read_exact_at(HEADER_BYTES as u64, &mut encoded_meta).map_err(disk_error())?;
+        if crc32fast::hash(&encoded_meta) != meta_crc {
             return Err(corrupt("header checksum mismatch"));
         }
-        let (last_log_id, last_membership) = codec::snapshot_meta(&words).ok_or_else(|| corrupt("malformed header"))?;
+        let (last_log_id, last_membership) =
+            codec::snapshot_meta(&encoded_meta).ok_or_else(|| corrupt("malformed header"))?;
         let meta = SnapshotMeta { last_log_id, last_membership };
         Ok(Self { file, meta, body_at, body_bytes, body_crc, temporary: None })
     }
@@ -371,7 +376,7 @@ mod tests {
 
     fn snapshots(disk: Arc<dyn Disk>, dir: PathBuf) -> Snapshots {
         let metrics = Metrics::register(&mut prometheus_client::registry::Registry::default());
-        Snapshots::new(disk, Shared::new(Arc::new(SystemClock::default()), metrics), dir, GroupId(7))
+        Snapshots::new(disk, LogContext::new(Arc::new(SystemClock::default()), metrics), dir, GroupId(7))
     }
 
     fn meta(index: u64) -> SnapshotMeta {
@@ -385,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_sent_again_leaves_alone_what_came_before() {
+    fn resent_snapshot_does_not_overwrite_the_first() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = snapshots(Arc::new(SystemDisk), dir.path().into());
         let first = snapshots.receive(&meta(5), |out| out.write_all(b"the first")).unwrap();
@@ -397,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_received_is_taken_over_without_a_copy() {
+    fn received_snapshot_is_adopted_without_a_copy() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = snapshots(Arc::new(SystemDisk), dir.path().into());
         snapshots.save(&meta(3), |out| out.write_all(b"before")).unwrap();
@@ -410,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_one_is_never_read_to_its_end() {
+    fn damaged_snapshot_is_never_read_to_its_end() {
         let disk = Arc::new(SimDisk::new(1));
         disk.create_dir(Path::new("/snapshots")).unwrap();
         let snapshots = snapshots(disk, "/snapshots".into());
@@ -423,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_was_seen_after_a_process_ended_outlives_the_power() {
+    fn snapshot_seen_after_restart_survives_power_loss() {
         let dir = Path::new("/snapshots");
         let index = |snapshots: &Snapshots| snapshots.newest().unwrap().unwrap().meta.last_log_id.unwrap().index();
         for (seed, operation) in (0..64).flat_map(|seed| (1..9).map(move |operation| (seed, operation))) {
@@ -443,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_done_late_does_not_take_the_place_of_a_newer_one() {
+    fn late_snapshot_does_not_replace_a_newer_one() {
         let disk = Arc::new(SimDisk::new(1));
         disk.create_dir(Path::new("/snapshots")).unwrap();
         let snapshots = snapshots(disk, "/snapshots".into());

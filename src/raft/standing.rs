@@ -18,31 +18,31 @@ use openraft::raft::AppendEntriesRequest;
 use super::codec::{self, Input};
 use super::group::Group;
 use super::host::Host;
-use super::transport::Others;
+use super::transport::RemoteTransport;
 use super::types::{GroupId, LogId, Vote};
 use crate::model::NodeId;
 
 const VERSION: u8 = 1;
 
 /// Minimum size of an encoded replica status.
-const LEAST: usize = 8 + 8 + 17 + 1;
+const MIN_STATUS_BYTES: usize = 8 + 8 + 17 + 1;
 
 /// How long to wait for peers before falling back to a read index per group.
-const PATIENCE: Duration = Duration::from_millis(300);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A replica's current vote, which names the leader it supports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct ReplicaStatus {
     group: GroupId,
     replica: u64,
     vote: Vote,
     /// Set if the replica is the leader and has committed an entry in its term.
-    lead: Option<Lead>,
+    leadership: Option<LeaderStatus>,
 }
 
 /// The additional state that a leader reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Lead {
+struct LeaderStatus {
     committed: LogId,
     /// The voter sets: two during joint consensus, otherwise one.
     voters: Vec<BTreeSet<u64>>,
@@ -50,21 +50,23 @@ struct Lead {
 
 /// The replica statuses collected for one read, by group.
 #[derive(Debug, Default)]
-pub struct Standings(HashMap<GroupId, Vec<Standing>>);
+pub struct ReplicaStatuses(HashMap<GroupId, Vec<ReplicaStatus>>);
 
 impl Group {
     /// Whether this replica has applied every entry acknowledged before the statuses were requested. If not, use the
     /// more expensive [`Group::read_index_by`] to wait.
-    pub fn has_applied_all(&self, standings: &Standings) -> bool {
+    pub fn has_applied_all(&self, replica_statuses: &ReplicaStatuses) -> bool {
         let has_applied = |(_, committed): (Vote, LogId)| self.inner.applied.index() >= Some(committed.index());
-        let has_all = standings.proven(self.id()).is_some_and(has_applied);
+        let has_all = replica_statuses.confirmed_leader(self.id()).is_some_and(has_applied);
         self.inner.shared.metrics.read_indexes.inc_by(u64::from(has_all));
         has_all
     }
 
     /// Like [`Group::read_index`], but waits for the entries acknowledged before the statuses were requested.
-    pub async fn read_index_by(&self, standings: &Standings) -> Result<u64, super::RaftError> {
-        let Some((vote, committed)) = standings.proven(self.id()) else { return self.read_index().await };
+    pub async fn read_index_by(&self, replica_statuses: &ReplicaStatuses) -> Result<u64, super::RaftError> {
+        let Some((vote, committed)) = replica_statuses.confirmed_leader(self.id()) else {
+            return self.read_index().await;
+        };
         self.inner.shared.metrics.read_indexes.inc();
         let index = committed.index();
         if self.inner.applied.index() >= Some(index) {
@@ -72,14 +74,14 @@ impl Group {
         }
         if !self.is_leader() {
             // Deliver the commit index now instead of waiting for the leader's next heartbeat.
-            let told = AppendEntriesRequest {
+            let request = AppendEntriesRequest {
                 vote,
                 prev_log_id: Some(committed),
                 entries: vec![],
                 leader_commit: Some(committed),
             };
             let stopped = |_| self.unavailable("the local replica is stopped");
-            self.inner.raft.append_entries(told).await.map_err(stopped)?;
+            self.inner.raft.append_entries(request).await.map_err(stopped)?;
         }
         self.applied_at_least(index).await?;
         Ok(index)
@@ -87,7 +89,7 @@ impl Group {
 
     /// This replica's status; `None` before the first election. Bypasses openraft's core task: a query needs the status
     /// of every group, and waking them all would dominate its cost.
-    fn standing(&self) -> Option<Standing> {
+    fn replica_status(&self) -> Option<ReplicaStatus> {
         let (group, replica) = (self.id(), self.replica().0);
         // Check leadership before reading the vote: a restarted leader leads again only under a new vote.
         let leads = self.is_leader();
@@ -99,8 +101,8 @@ impl Group {
         // before entries are applied, and therefore before they are acknowledged.
         let known = committed
             .filter(|last| leads && vote.leader_id.node_id == replica && *last.committed_leader_id() == vote.leader_id);
-        let lead = known.map(|committed| Lead { committed, voters: self.voters() });
-        Some(Standing { group, replica, vote, lead })
+        let lead = known.map(|committed| LeaderStatus { committed, voters: self.voters() });
+        Some(ReplicaStatus { group, replica, vote, leadership: lead })
     }
 
     /// The voter sets. They may predate a recent change, which is safe because old and new majorities overlap.
@@ -115,72 +117,78 @@ impl Group {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
-        let others = members.get_joint_config().iter().flatten().filter(|id| **id != self.replica().0);
-        into.extend(others.filter_map(|id| members.get_node(id)).map(|peer| peer.node));
+        let remote = members.get_joint_config().iter().flatten().filter(|id| **id != self.replica().0);
+        into.extend(remote.filter_map(|id| members.get_node(id)).map(|peer| peer.node));
     }
 }
 
-impl Standings {
+impl ReplicaStatuses {
     /// Collects statuses from this node and the other voters of `groups`, until every group has a confirmed leader.
-    pub async fn ask(groups: &[&Group]) -> Self {
-        let mut standings = Self::default();
-        let Some(first) = groups.first() else { return standings };
+    pub async fn fetch(groups: &[&Group]) -> Self {
+        let mut replica_statuses = Self::default();
+        let Some(first) = groups.first() else { return replica_statuses };
         let ids: Vec<GroupId> = groups.iter().map(|group| group.id()).collect();
         let mut nodes = BTreeSet::new();
         groups.iter().for_each(|group| group.other_nodes(&mut nodes));
-        let others = first.inner.router.others().into_iter();
-        let mut asked: FuturesUnordered<_> =
-            others.flat_map(|others| nodes.iter().map(|node| others.standings(*node, &ids))).collect();
-        groups.iter().filter_map(|group| group.standing()).for_each(|standing| standings.add(standing));
-        let answered = async {
-            while !ids.iter().all(|group| standings.proven(*group).is_some()) {
-                match asked.next().await {
-                    Some(Ok(said)) => decode(&said).into_iter().flatten().for_each(|standing| standings.add(standing)),
+        let remote = first.inner.router.remote().into_iter();
+        let mut requests: FuturesUnordered<_> =
+            remote.flat_map(|remote| nodes.iter().map(|node| remote.replica_statuses(*node, &ids))).collect();
+        groups
+            .iter()
+            .filter_map(|group| group.replica_status())
+            .for_each(|replica_status| replica_statuses.add(replica_status));
+        let confirmed = async {
+            while !ids.iter().all(|group| replica_statuses.confirmed_leader(*group).is_some()) {
+                match requests.next().await {
+                    Some(Ok(reported)) => decode(&reported)
+                        .into_iter()
+                        .flatten()
+                        .for_each(|replica_status| replica_statuses.add(replica_status)),
                     Some(Err(why)) => tracing::debug!(why, "replica status request failed"),
                     None => return,
                 }
             }
         };
         // Groups still unconfirmed after the timeout fall back to their own read index.
-        let _ = tokio::time::timeout(PATIENCE, answered).await;
-        standings
+        let _ = tokio::time::timeout(STATUS_TIMEOUT, confirmed).await;
+        replica_statuses
     }
 
-    fn add(&mut self, standing: Standing) {
-        self.0.entry(standing.group).or_default().push(standing);
+    fn add(&mut self, replica_status: ReplicaStatus) {
+        self.0.entry(replica_status.group).or_default().push(replica_status);
     }
 
     /// The vote and commit index of the group's leader, if a majority supports it.
-    fn proven(&self, group: GroupId) -> Option<(Vote, LogId)> {
-        let said = self.0.get(&group)?;
-        let proves = |standing: &&Standing| {
-            let holds = |replica: &u64| {
-                let mut own = said.iter().filter(|other| other.replica == *replica);
-                own.any(|other| other.vote.leader_id == standing.vote.leader_id)
+    fn confirmed_leader(&self, group: GroupId) -> Option<(Vote, LogId)> {
+        let reported = self.0.get(&group)?;
+        let proves = |replica_status: &&ReplicaStatus| {
+            let supports = |replica: &u64| {
+                let mut own = reported.iter().filter(|other| other.replica == *replica);
+                own.any(|other| other.vote.leader_id == replica_status.vote.leader_id)
             };
-            let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|v| holds(v)).count() * 2 > voters.len();
-            standing.lead.as_ref().is_some_and(|lead| lead.voters.iter().all(majority))
+            let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|v| supports(v)).count() * 2 > voters.len();
+            replica_status.leadership.as_ref().is_some_and(|lead| lead.voters.iter().all(majority))
         };
-        let leader = said.iter().filter(proves).max_by_key(|standing| standing.vote.leader_id)?;
-        leader.lead.as_ref().map(|lead| (leader.vote, lead.committed))
+        let leader = reported.iter().filter(proves).max_by_key(|replica_status| replica_status.vote.leader_id)?;
+        leader.leadership.as_ref().map(|lead| (leader.vote, lead.committed))
     }
 }
 
-impl Others {
+impl RemoteTransport {
     /// Requests the status of a node's replicas of `groups`.
-    fn standings(
+    fn replica_statuses(
         &self,
         node: NodeId,
         groups: &[GroupId],
     ) -> impl Future<Output = Result<Bytes, String>> + Send + use<> {
-        let (others, groups) = (self.clone(), groups.to_vec());
+        let (remote, groups) = (self.clone(), groups.to_vec());
         async move {
-            match others {
+            match remote {
                 Self::Peers(peers) => {
                     let groups = groups.into_iter().map(|group| group.0).collect();
-                    peers.standings(node, groups, PATIENCE).await.map_err(|e| e.to_string())
+                    peers.replica_statuses(node, groups, STATUS_TIMEOUT).await.map_err(|e| e.to_string())
                 }
-                Self::Ways(ways) => ways.standings(node, groups).await,
+                Self::SimulatedTransport(simulated) => simulated.replica_statuses(node, groups).await,
             }
         }
     }
@@ -188,45 +196,45 @@ impl Others {
 
 impl Host {
     /// Encodes the status of the local replicas of `groups` for another node.
-    pub fn standings(&self, groups: impl IntoIterator<Item = GroupId>) -> Bytes {
-        let standings = groups.into_iter().filter_map(|group| self.group(group)?.standing());
-        encode(&standings.collect::<Vec<_>>())
+    pub fn replica_statuses(&self, groups: impl IntoIterator<Item = GroupId>) -> Bytes {
+        let replica_statuses = groups.into_iter().filter_map(|group| self.group(group)?.replica_status());
+        encode(&replica_statuses.collect::<Vec<_>>())
     }
 }
 
 /// Encodes statuses as specified in `format.md`.
-fn encode(standings: &[Standing]) -> Bytes {
-    let mut out = Vec::with_capacity(5 + standings.len() * 2 * LEAST);
+fn encode(replica_statuses: &[ReplicaStatus]) -> Bytes {
+    let mut out = Vec::with_capacity(5 + replica_statuses.len() * 2 * MIN_STATUS_BYTES);
     out.push(VERSION);
-    out.extend_from_slice(&(standings.len() as u32).to_le_bytes());
-    for Standing { group, replica, vote, lead } in standings {
+    out.extend_from_slice(&(replica_statuses.len() as u32).to_le_bytes());
+    for ReplicaStatus { group, replica, vote, leadership } in replica_statuses {
         out.extend_from_slice(&group.0.to_le_bytes());
         out.extend_from_slice(&replica.to_le_bytes());
         codec::put_vote(&mut out, vote);
-        codec::put_log_id(&mut out, lead.as_ref().map(|lead| &lead.committed));
-        if let Some(lead) = lead {
-            codec::put_voters(&mut out, &lead.voters);
+        codec::put_log_id(&mut out, leadership.as_ref().map(|leadership| &leadership.committed));
+        if let Some(leadership) = leadership {
+            codec::put_voters(&mut out, &leadership.voters);
         }
     }
     out.into()
 }
 
-fn decode(bytes: &[u8]) -> Option<Vec<Standing>> {
+fn decode(bytes: &[u8]) -> Option<Vec<ReplicaStatus>> {
     let mut input = Input(bytes);
     if input.u8()? != VERSION {
         return None;
     }
-    let mut standings = Vec::new();
-    for _ in 0..input.count(LEAST)? {
+    let mut replica_statuses = Vec::new();
+    for _ in 0..input.count(MIN_STATUS_BYTES)? {
         let (group, replica, vote) = (GroupId(input.u64()?), input.u64()?, input.vote()?);
         let lead = match input.option(Input::log_id)? {
-            Some(committed) => Some(Lead { committed, voters: codec::voters(&mut input)? }),
+            Some(committed) => Some(LeaderStatus { committed, voters: codec::voters(&mut input)? }),
             None => None,
         };
-        standings.push(Standing { group, replica, vote, lead });
+        replica_statuses.push(ReplicaStatus { group, replica, vote, leadership: lead });
     }
     input.end()?;
-    Some(standings)
+    Some(replica_statuses)
 }
 
 #[cfg(test)]
@@ -243,65 +251,66 @@ mod tests {
     }
 
     /// The status of a replica that follows the leader `of` in `term`.
-    fn follows(replica: u64, term: u64, of: u64) -> Standing {
-        Standing { group: GroupId(1), replica, vote: vote(term, of), lead: None }
+    fn follows(replica: u64, term: u64, of: u64) -> ReplicaStatus {
+        ReplicaStatus { group: GroupId(1), replica, vote: vote(term, of), leadership: None }
     }
 
-    fn leads(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> Standing {
+    fn leads(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaStatus {
         let voters = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
-        let lead = Lead { committed: log_id(term, replica, index), voters };
-        Standing { lead: Some(lead), ..follows(replica, term, replica) }
+        let leadership = LeaderStatus { committed: log_id(term, replica, index), voters };
+        ReplicaStatus { leadership: Some(leadership), ..follows(replica, term, replica) }
     }
 
-    fn proven(standings: &[Standing]) -> Option<u64> {
-        let mut all = Standings::default();
-        standings.iter().for_each(|standing| all.add(standing.clone()));
-        all.proven(GroupId(1)).map(|(_, committed)| committed.index())
+    fn confirmed_leader(replica_statuses: &[ReplicaStatus]) -> Option<u64> {
+        let mut all = ReplicaStatuses::default();
+        replica_statuses.iter().for_each(|replica_status| all.add(replica_status.clone()));
+        all.confirmed_leader(GroupId(1)).map(|(_, committed)| committed.index())
     }
 
     #[test]
-    fn a_leader_is_believed_when_a_majority_holds_to_it() {
+    fn leader_is_confirmed_by_a_majority() {
         let three: &[&[u64]] = &[&[1, 2, 3]];
-        assert_eq!(proven(&[leads(1, 4, 9, three)]), None);
-        assert_eq!(proven(&[leads(1, 4, 9, three), follows(2, 3, 1)]), None, "a vote of an earlier term");
-        assert_eq!(proven(&[leads(1, 4, 9, three), follows(7, 4, 1)]), None, "not a voter");
-        assert_eq!(proven(&[leads(1, 4, 9, three), follows(2, 4, 1)]), Some(9));
-        assert_eq!(proven(&[leads(1, 4, 9, &[&[1]])]), Some(9));
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three)]), None);
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(2, 3, 1)]), None, "a vote of an earlier term");
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(7, 4, 1)]), None, "not a voter");
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(2, 4, 1)]), Some(9));
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, &[&[1]])]), Some(9));
         // Replica 1 is a stale leader.
         let both = [leads(1, 4, 9, three), leads(2, 5, 12, three), follows(3, 5, 2)];
-        assert_eq!(proven(&both), Some(12));
-        assert_eq!(proven(&both[..2]), None);
+        assert_eq!(confirmed_leader(&both), Some(12));
+        assert_eq!(confirmed_leader(&both[..2]), None);
     }
 
     #[test]
-    fn while_voters_change_both_sides_must_hold_to_it() {
+    fn joint_consensus_needs_both_majorities() {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
-        assert_eq!(proven(&[leads(1, 4, 9, joint), follows(2, 4, 1)]), None);
-        assert_eq!(proven(&[leads(1, 4, 9, joint), follows(2, 4, 1), follows(5, 4, 1)]), Some(9));
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, joint), follows(2, 4, 1)]), None);
+        assert_eq!(confirmed_leader(&[leads(1, 4, 9, joint), follows(2, 4, 1), follows(5, 4, 1)]), Some(9));
     }
 
-    fn standing() -> impl Strategy<Value = Standing> {
+    fn replica_status() -> impl Strategy<Value = ReplicaStatus> {
         let sets = prop::collection::vec(prop::collection::btree_set(any::<u64>(), 0..4), 0..3);
         let lead = prop::option::of((0..MAX_COUNTER, any::<u64>(), 0..MAX_COUNTER, sets));
-        (any::<u64>(), any::<u64>(), 0..MAX_COUNTER, lead).prop_map(|(group, replica, term, lead)| Standing {
+        (any::<u64>(), any::<u64>(), 0..MAX_COUNTER, lead).prop_map(|(group, replica, term, lead)| ReplicaStatus {
             group: GroupId(group),
             replica,
             vote: vote(term, replica),
-            lead: lead.map(|(term, node, index, voters)| Lead { committed: log_id(term, node, index), voters }),
+            leadership: lead
+                .map(|(term, node, index, voters)| LeaderStatus { committed: log_id(term, node, index), voters }),
         })
     }
 
     #[test]
-    fn standings_of_the_release_before_are_read() {
-        let standings = vec![leads(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follows(2, 4, 1)];
-        assert_eq!(decode(&golden("standings_1.bin", &encode(&standings))), Some(standings));
+    fn reads_statuses_of_the_previous_release() {
+        let replica_statuses = vec![leads(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follows(2, 4, 1)];
+        assert_eq!(decode(&golden("standings_1.bin", &encode(&replica_statuses))), Some(replica_statuses));
     }
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(standings in prop::collection::vec(standing(), 0..6), cut: prop::sample::Index) {
-            let bytes = encode(&standings);
-            prop_assert_eq!(decode(&bytes), Some(standings));
+        fn reads_back_what_it_wrote(replica_statuses in prop::collection::vec(replica_status(), 0..6), cut: prop::sample::Index) {
+            let bytes = encode(&replica_statuses);
+            prop_assert_eq!(decode(&bytes), Some(replica_statuses));
             prop_assert_eq!(decode(&bytes[..cut.index(bytes.len())]), None);
         }
 

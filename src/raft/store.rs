@@ -15,7 +15,7 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use super::index::GroupLog;
 use super::log::Log;
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use super::writer::Done;
+use super::writer::WriteCallback;
 
 /// Maximum bytes of entries read for one replication request or one apply step.
 const READ_BYTES: usize = 1 << 20;
@@ -105,7 +105,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.log.append(&self.group, entries.into_iter().collect(), Done::Raft(callback))
+        self.log.append(&self.group, entries.into_iter().collect(), WriteCallback::Raft(callback))
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {

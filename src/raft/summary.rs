@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::error::RaftError;
 use super::index::GroupLog;
-use super::log::{Log, Shared};
+use super::log::{Log, LogContext};
 use super::metrics::Metrics;
 use super::types::{GroupId, Payload, ReplicaId};
 use super::writer::WriterOptions;
@@ -47,7 +47,7 @@ pub fn read_log(
     metrics: Metrics,
 ) -> Result<Vec<GroupSummary>, RaftError> {
     let options = WriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
-    let log = Log::open(disk, dir.clone(), options, Shared::new(clock, metrics))?;
+    let log = Log::open(disk, dir.clone(), options, LogContext::new(clock, metrics))?;
     let summaries = log.groups().iter().map(|group| summary(&log, group, &dir)).collect();
     log.close();
     summaries
@@ -69,8 +69,8 @@ fn summary(log: &Log, group: &GroupLog, dir: &Path) -> Result<GroupSummary, Raft
         (state.first, out)
     };
     loop {
-        let what = || format!("read entry {next} of group {} in {}", group.id, dir.display());
-        let entries = log.read(group, next, u64::MAX, READ_BYTES).map_err(RaftError::disk(what()))?;
+        let operation = || format!("read entry {next} of group {} in {}", group.id, dir.display());
+        let entries = log.read(group, next, u64::MAX, READ_BYTES).map_err(RaftError::disk(operation()))?;
         if entries.is_empty() {
             return Ok(out);
         }

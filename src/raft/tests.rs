@@ -91,7 +91,7 @@ pub(super) async fn host(disk: &SimDisk, options: HostOptions) -> Result<Host, R
 }
 
 /// Starts a host with one single-replica group.
-pub(super) async fn alone(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
+pub(super) async fn single_replica(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
     let host = host(disk, options).await?;
     let journal = Journal::default();
     let group = host.start_group(G, Box::new(journal.clone()), Bootstrap::SingleVoter).await?;

@@ -23,57 +23,57 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkFactory};
 use parking_lot::Mutex;
 
-use super::commits::Lingering;
-use super::delivery::answer;
+use super::commits::CommitCoalescer;
+use super::delivery::handle_request;
 use super::error::RaftError;
 use super::index::GroupLog;
-use super::machine::{Machine, Snapshot};
-use super::pace::Pace;
+use super::machine::{MachineAdapter, Snapshot};
+use super::pace::ByteThrottle;
 use super::sending::send_snapshot;
 use super::snapshot::SnapshotFile;
 use super::types::{GroupId, Peer, ReplicaId, TypeConfig, Vote};
-use super::wire::{Question, Reply};
+use super::wire::{RaftRequest, RaftResponse};
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::RaftMessage;
 
-pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
 
 /// The result of one append request.
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendRpcResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Assumed throughput of a slow link between nodes: about 1 MiB/s.
-const SLOW_LINE: usize = 1 << 10;
+const SLOW_LINK_BYTES_PER_MS: usize = 1 << 10;
 
 /// Delay before retrying an unreachable replica.
 const BACKOFF: Duration = Duration::from_millis(200);
 
 /// A replacement for gRPC in simulations. Implementations deliver to the target node's [`Host`](super::Host), as the
 /// server does. The future of a lost message never resolves.
-pub trait Ways: Send + Sync + 'static {
+pub trait SimulatedTransport: Send + Sync + 'static {
     /// Sends a message to a replica and returns its response.
     fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>>;
     /// Sends a snapshot to a replica.
     fn snapshot(&self, to: NodeId, head: RaftMessage, body: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>>;
     /// Requests replica statuses, served by [`Host::replica_statuses`](super::Host::replica_statuses).
-    fn standings(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>>;
+    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>>;
     /// Requests a read index from a leader.
     fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>>;
 }
 
 /// How other nodes are reached.
 #[derive(Clone)]
-pub(crate) enum Others {
+pub(crate) enum RemoteTransport {
     Peers(Peers),
-    Ways(Arc<dyn Ways>),
+    SimulatedTransport(Arc<dyn SimulatedTransport>),
 }
 
 /// Routes messages between replicas. Tests can use it to partition replicas in this process.
 #[derive(Default)]
 pub struct Router {
-    others: Option<Others>,
+    remote: Option<RemoteTransport>,
     /// Throttles outgoing snapshots.
-    pub(crate) pace: Pace,
+    pub(crate) throttle: ByteThrottle,
     state: Mutex<Routes>,
 }
 
@@ -83,30 +83,30 @@ struct Routes {
     cut: HashSet<(u64, u64)>,
 }
 
-enum Place {
-    Here(Raft),
-    There(NodeId, Others),
+enum ReplicaLocation {
+    Local(Raft),
+    Remote(NodeId, RemoteTransport),
 }
 
 impl Router {
     /// A router that reaches the replicas of other nodes through `peers`.
     pub fn over(peers: Peers) -> Self {
-        Self { others: Some(Others::Peers(peers)), ..Self::default() }
+        Self { remote: Some(RemoteTransport::Peers(peers)), ..Self::default() }
     }
 
     /// Limits the bandwidth of outgoing snapshots; 0 means unlimited.
-    pub fn paced(self, snapshot_bytes_per_second: u64) -> Self {
-        Self { pace: Pace::new(snapshot_bytes_per_second), ..self }
+    pub fn with_snapshot_rate(self, snapshot_bytes_per_second: u64) -> Self {
+        Self { throttle: ByteThrottle::new(snapshot_bytes_per_second), ..self }
     }
 
     /// A router that reaches the replicas of other nodes through `transport`.
-    pub fn through(ways: Arc<dyn Ways>) -> Self {
-        Self { others: Some(Others::Ways(ways)), ..Self::default() }
+    pub fn through(transport: Arc<dyn SimulatedTransport>) -> Self {
+        Self { remote: Some(RemoteTransport::SimulatedTransport(transport)), ..Self::default() }
     }
 
     /// The transport to other nodes, if there is one.
-    pub(crate) fn others(&self) -> Option<&Others> {
-        self.others.as_ref()
+    pub(crate) fn remote(&self) -> Option<&RemoteTransport> {
+        self.remote.as_ref()
     }
 
     pub(crate) fn register(&self, group: GroupId, replica: u64, raft: Raft) {
@@ -138,32 +138,32 @@ impl Router {
         self.state.lock().cut.contains(&(from, to))
     }
 
-    fn place(&self, link: &Link) -> Result<Place, Unreachable<TypeConfig>> {
+    fn locate(&self, link: &Link) -> Result<ReplicaLocation, Unreachable<TypeConfig>> {
         let state = self.state.lock();
         if state.cut.contains(&(link.from, link.to)) {
             return Err(link.unreachable("the link is cut"));
         }
         if let Some(raft) = state.replicas.get(&(link.group, link.to)) {
-            return Ok(Place::Here(raft.clone()));
+            return Ok(ReplicaLocation::Local(raft.clone()));
         }
-        match &self.others {
-            Some(others) if others.may_have(link.node) => Ok(Place::There(link.node, others.clone())),
+        match &self.remote {
+            Some(remote) if remote.may_have(link.node) => Ok(ReplicaLocation::Remote(link.node, remote.clone())),
             _ => Err(link.unreachable("it is not started")),
         }
     }
 }
 
-impl Others {
+impl RemoteTransport {
     fn may_have(&self, node: NodeId) -> bool {
         match self {
             Self::Peers(peers) => peers.me().is_none_or(|me| me.node != node),
-            Self::Ways(_) => true,
+            Self::SimulatedTransport(_) => true,
         }
     }
 }
 
 /// Creates the links from one replica to the others.
-pub(crate) struct Links {
+pub(crate) struct LinkFactory {
     pub(crate) router: Arc<Router>,
     pub(crate) log: Arc<GroupLog>,
 }
@@ -179,8 +179,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn unreachable(&self, why: &str) -> Unreachable<TypeConfig> {
-        Unreachable::from_string(format!("replica {} of group {}: {why}", ReplicaId(self.to), self.group))
+    pub(crate) fn unreachable(&self, reason: &str) -> Unreachable<TypeConfig> {
+        Unreachable::from_string(format!("replica {} of group {}: {reason}", ReplicaId(self.to), self.group))
     }
 
     /// Triggers a new snapshot on the sending replica.
@@ -192,19 +192,19 @@ impl Link {
     }
 
     /// Sends a request. The response is discarded if the link was cut meanwhile.
-    async fn ask(&self, question: Question, option: &RPCOption) -> Result<Reply, Unreachable<TypeConfig>> {
-        let answered = match self.router.place(self)? {
-            Place::Here(raft) => tokio::time::timeout(option.hard_ttl(), answer(&raft, question))
+    async fn call(&self, request: RaftRequest, option: &RPCOption) -> Result<RaftResponse, Unreachable<TypeConfig>> {
+        let response = match self.router.locate(self)? {
+            ReplicaLocation::Local(raft) => tokio::time::timeout(option.hard_ttl(), handle_request(&raft, request))
                 .await
                 .map(|reply| reply.map_err(|e| self.unreachable(&e.to_string()))),
-            Place::There(node, others) => {
-                let body = question.encode();
-                let patience = patience(option.hard_ttl(), body.len());
-                tokio::time::timeout(patience, self.send(node, &others, body, patience)).await
+            ReplicaLocation::Remote(node, remote) => {
+                let body = request.encode();
+                let request_timeout = request_timeout(option.hard_ttl(), body.len());
+                tokio::time::timeout(request_timeout, self.send(node, &remote, body, request_timeout)).await
             }
         };
         // A response that arrives after the timeout is discarded.
-        let reply = answered.map_err(|_| self.unreachable("request timed out"))??;
+        let reply = response.map_err(|_| self.unreachable("request timed out"))??;
         if self.router.is_cut(self.to, self.from) {
             return Err(self.unreachable("response was lost"));
         }
@@ -214,43 +214,45 @@ impl Link {
     async fn send(
         &self,
         node: NodeId,
-        others: &Others,
+        remote: &RemoteTransport,
         body: Bytes,
-        patience: Duration,
-    ) -> Result<Reply, Unreachable<TypeConfig>> {
+        request_timeout: Duration,
+    ) -> Result<RaftResponse, Unreachable<TypeConfig>> {
         let message = RaftMessage { group: self.group.0, to: self.to, body, uncompressed_bytes: 0 };
-        let reply = match others {
-            Others::Peers(peers) => {
-                peers.raft(node, message, patience).await.map_err(|e| self.unreachable(&e.to_string()))?
+        let reply = match remote {
+            RemoteTransport::Peers(peers) => {
+                peers.raft(node, message, request_timeout).await.map_err(|e| self.unreachable(&e.to_string()))?
             }
-            Others::Ways(ways) => ways.message(node, message).await.map_err(|why| self.unreachable(&why))?,
+            RemoteTransport::SimulatedTransport(transport) => {
+                transport.message(node, message).await.map_err(|reason| self.unreachable(&reason))?
+            }
         };
-        Reply::decode(&reply.body).ok_or_else(|| self.unreachable("cannot decode its response"))
+        RaftResponse::decode(&reply.body).ok_or_else(|| self.unreachable("cannot decode its response"))
     }
 
-    fn wrong(&self) -> Unreachable<TypeConfig> {
+    fn unexpected_response(&self) -> Unreachable<TypeConfig> {
         self.unreachable("unexpected response type")
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
-        question: Question,
+        request: RaftRequest,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask(question, option).await? {
-            Reply::Vote(reply) => Ok(reply),
-            _ => Err(self.wrong().into()),
+        match self.call(request, option).await? {
+            RaftResponse::Vote(reply) => Ok(reply),
+            _ => Err(self.unexpected_response().into()),
         }
     }
 }
 
 /// Scales the timeout with the message size. With a fixed timeout, a large entry on a slow link would be resent for
 /// ever and never acknowledged.
-fn patience(empty: Duration, bytes: usize) -> Duration {
-    empty + Duration::from_millis((bytes / SLOW_LINE) as u64)
+fn request_timeout(empty: Duration, bytes: usize) -> Duration {
+    empty + Duration::from_millis((bytes / SLOW_LINK_BYTES_PER_MS) as u64)
 }
 
-impl RaftNetworkFactory<TypeConfig> for Links {
+impl RaftNetworkFactory<TypeConfig> for LinkFactory {
     type Network = Link;
 
     async fn new_client(&mut self, target: u64, peer: &Peer) -> Link {
@@ -268,12 +270,12 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         // While a follower reads entries, however slowly, openraft purges none of those it has yet to read.
-        if !rpc.entries.is_empty() && !self.log.is_kept_for(rpc.prev_log_id.as_ref()) {
+        if !rpc.entries.is_empty() && !self.log.serves_entries_after(rpc.prev_log_id.as_ref()) {
             return Err(self.unreachable("too far behind, it needs a snapshot").into());
         }
-        match self.ask(Question::Append(rpc), &option).await? {
-            Reply::Append(reply) => Ok(reply),
-            _ => Err(self.wrong().into()),
+        match self.call(RaftRequest::Append(rpc), &option).await? {
+            RaftResponse::Append(reply) => Ok(reply),
+            _ => Err(self.unexpected_response().into()),
         }
     }
 
@@ -281,11 +283,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendRpcResult>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        stream_append_sequential(self, Lingering::new(input), option)
+        stream_append_sequential(self, CommitCoalescer::new(input), option)
     }
 
     async fn vote(
@@ -293,7 +295,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(Question::Vote(rpc), &option).await
+        self.request_vote(RaftRequest::Vote(rpc), &option).await
     }
 
     async fn pre_vote(
@@ -301,7 +303,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(Question::PreVote(rpc), &option).await
+        self.request_vote(RaftRequest::PreVote(rpc), &option).await
     }
 
     async fn full_snapshot(
@@ -311,19 +313,19 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut kept = self.log.keep_for(self.to, snapshot.meta.last_log_id.as_ref());
+        let mut retention = self.log.retain_for(self.to, snapshot.meta.last_log_id.as_ref());
         let sent = async {
-            match self.router.place(self)? {
-                Place::Here(raft) => {
+            match self.router.locate(self)? {
+                ReplicaLocation::Local(raft) => {
                     raft.install_full_snapshot(vote, snapshot).await.map_err(|e| self.unreachable(&e.to_string()))
                 }
-                Place::There(node, others) => send_snapshot(self, node, &others, vote, snapshot).await,
+                ReplicaLocation::Remote(node, remote) => send_snapshot(self, node, &remote, vote, snapshot).await,
             }
         };
         tokio::select! {
             biased;
             sent = sent => {
-                kept.was_sent = sent.is_ok();
+                retention.was_sent = sent.is_ok();
                 Ok(sent?)
             }
             closed = cancel => Err(closed.into()),
@@ -335,10 +337,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.ask(Question::Transfer(req), &option).await? {
-            Reply::Transfer(Ok(())) => Ok(Ok(())),
-            Reply::Transfer(Err(why)) => Err(self.unreachable(&why).into()),
-            _ => Err(self.wrong().into()),
+        match self.call(RaftRequest::Transfer(req), &option).await? {
+            RaftResponse::Transfer(Ok(())) => Ok(Ok(())),
+            RaftResponse::Transfer(Err(reason)) => Err(self.unreachable(&reason).into()),
+            _ => Err(self.unexpected_response().into()),
         }
     }
 
@@ -352,9 +354,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_entry_has_the_time_that_a_slow_line_takes() {
+    fn timeout_covers_the_largest_entry_on_a_slow_link() {
         let empty = Duration::from_millis(250);
-        assert_eq!(patience(empty, 100), empty);
-        assert_eq!(patience(empty, 64 << 20).as_secs(), 65);
+        assert_eq!(request_timeout(empty, 100), empty);
+        assert_eq!(request_timeout(empty, 64 << 20).as_secs(), 65);
     }
 }

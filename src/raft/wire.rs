@@ -16,10 +16,10 @@ use super::types::{Command, Entry, LeaderId, LogId, Payload, SnapshotMeta, TypeC
 const VERSION: u8 = 1;
 
 /// Size of an entry's header, and thus the minimum size of an entry.
-const ENTRY_HEAD: usize = 24 + 1 + 4;
+const ENTRY_HEADER_BYTES: usize = 24 + 1 + 4;
 
 #[derive(Debug)]
-pub(crate) enum Question {
+pub(crate) enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
@@ -27,7 +27,7 @@ pub(crate) enum Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Reply {
+pub(crate) enum RaftResponse {
     Append(AppendEntriesResponse<TypeConfig>),
     Vote(VoteResponse<TypeConfig>),
     /// An error carries the reason for rejecting the transfer.
@@ -39,24 +39,24 @@ pub(crate) enum Reply {
 pub(crate) type Candidacy = (u64, u64);
 
 /// The leader that sent an append request; for observers of the traffic.
-pub(crate) fn leader_of(question: &Bytes) -> Option<Candidacy> {
-    match Question::decode(question)? {
-        Question::Append(rpc) => Some((rpc.vote.leader_id.term, rpc.vote.leader_id.node_id)),
+pub(crate) fn leader_of(raft_request: &Bytes) -> Option<Candidacy> {
+    match RaftRequest::decode(raft_request)? {
+        RaftRequest::Append(rpc) => Some((rpc.vote.leader_id.term, rpc.vote.leader_id.node_id)),
         _ => None,
     }
 }
 
 /// For a vote request and its response: the responder's vote, and whether it granted this request.
-pub(crate) fn promise_of(question: &Bytes, reply: &Bytes) -> Option<(Candidacy, bool)> {
-    match (Question::decode(question)?, Reply::decode(reply)?) {
-        (Question::Vote(_), Reply::Vote(vote)) => {
+pub(crate) fn vote_of(raft_request: &Bytes, reply: &Bytes) -> Option<(Candidacy, bool)> {
+    match (RaftRequest::decode(raft_request)?, RaftResponse::decode(reply)?) {
+        (RaftRequest::Vote(_), RaftResponse::Vote(vote)) => {
             Some(((vote.vote.leader_id.term, vote.vote.leader_id.node_id), vote.vote_granted))
         }
         _ => None,
     }
 }
 
-impl Question {
+impl RaftRequest {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         match self {
@@ -85,11 +85,12 @@ impl Question {
         if input.u8()? != VERSION {
             return None;
         }
-        let question = match input.u8()? {
+        let raft_request = match input.u8()? {
             1 => {
                 let (vote, prev_log_id) = (input.vote()?, input.option(Input::log_id)?);
                 let leader_commit = input.option(Input::log_id)?;
-                let entries = (0..input.count(ENTRY_HEAD)?).map(|_| entry(&mut input, bytes)).collect::<Option<_>>()?;
+                let entries =
+                    (0..input.count(ENTRY_HEADER_BYTES)?).map(|_| entry(&mut input, bytes)).collect::<Option<_>>()?;
                 Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
             }
             2 => Self::Vote(vote_request(&mut input)?),
@@ -101,11 +102,11 @@ impl Question {
             _ => return None,
         };
         input.end()?;
-        Some(question)
+        Some(raft_request)
     }
 }
 
-impl Reply {
+impl RaftResponse {
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = vec![VERSION];
         match self {
@@ -126,9 +127,9 @@ impl Reply {
                 codec::put_log_id(&mut out, reply.last_log_id.as_ref());
             }
             Self::Transfer(Ok(())) => out.push(6),
-            Self::Transfer(Err(why)) => {
+            Self::Transfer(Err(reason)) => {
                 out.push(7);
-                out.extend_from_slice(why.as_bytes());
+                out.extend_from_slice(reason.as_bytes());
             }
             Self::Snapshot(reply) => {
                 out.push(8);
@@ -154,8 +155,8 @@ impl Reply {
             }
             6 => Self::Transfer(Ok(())),
             7 => {
-                let why = String::from_utf8_lossy(std::mem::take(&mut input.0)).into_owned();
-                Self::Transfer(Err(why))
+                let reason = String::from_utf8_lossy(std::mem::take(&mut input.0)).into_owned();
+                Self::Transfer(Err(reason))
             }
             8 => Self::Snapshot(SnapshotResponse { vote: input.vote()? }),
             _ => return None,
@@ -276,7 +277,7 @@ mod tests {
         (id(), payload).prop_map(|(log_id, payload)| Entry { log_id, payload })
     }
 
-    fn question() -> impl Strategy<Value = Question> {
+    fn raft_request() -> impl Strategy<Value = RaftRequest> {
         let append = (vote(), prop::option::of(id()), prop::collection::vec(entry(), 0..5), prop::option::of(id()));
         let request = || (vote(), prop::option::of(id()), any::<bool>());
         let request = || {
@@ -287,63 +288,63 @@ mod tests {
             })
         };
         prop_oneof![
-            append.prop_map(|(vote, prev_log_id, entries, leader_commit)| Question::Append(AppendEntriesRequest {
+            append.prop_map(|(vote, prev_log_id, entries, leader_commit)| RaftRequest::Append(AppendEntriesRequest {
                 vote,
                 prev_log_id,
                 entries,
                 leader_commit
             })),
-            request().prop_map(Question::Vote),
-            request().prop_map(Question::PreVote),
+            request().prop_map(RaftRequest::Vote),
+            request().prop_map(RaftRequest::PreVote),
             (vote(), any::<u64>(), prop::option::of(id()))
-                .prop_map(|(v, to, last)| Question::Transfer(TransferLeaderRequest::new(v, to, last))),
+                .prop_map(|(v, to, last)| RaftRequest::Transfer(TransferLeaderRequest::new(v, to, last))),
         ]
     }
 
-    fn reply() -> impl Strategy<Value = Reply> {
+    fn reply() -> impl Strategy<Value = RaftResponse> {
         prop_oneof![
-            Just(Reply::Append(AppendEntriesResponse::Success)),
-            prop::option::of(id()).prop_map(|id| Reply::Append(AppendEntriesResponse::PartialSuccess(id))),
-            Just(Reply::Append(AppendEntriesResponse::Conflict)),
-            vote().prop_map(|v| Reply::Append(AppendEntriesResponse::HigherVote(v))),
-            (vote(), prop::option::of(id()), any::<bool>()).prop_map(|(vote, last_log_id, vote_granted)| Reply::Vote(
-                VoteResponse { vote, vote_granted, last_log_id }
-            )),
-            Just(Reply::Transfer(Ok(()))),
-            ".{0,20}".prop_map(|why| Reply::Transfer(Err(why))),
-            vote().prop_map(|vote| Reply::Snapshot(SnapshotResponse { vote })),
+            Just(RaftResponse::Append(AppendEntriesResponse::Success)),
+            prop::option::of(id()).prop_map(|id| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(id))),
+            Just(RaftResponse::Append(AppendEntriesResponse::Conflict)),
+            vote().prop_map(|v| RaftResponse::Append(AppendEntriesResponse::HigherVote(v))),
+            (vote(), prop::option::of(id()), any::<bool>()).prop_map(|(vote, last_log_id, vote_granted)| {
+                RaftResponse::Vote(VoteResponse { vote, vote_granted, last_log_id })
+            }),
+            Just(RaftResponse::Transfer(Ok(()))),
+            ".{0,20}".prop_map(|reason| RaftResponse::Transfer(Err(reason))),
+            vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse { vote })),
         ]
     }
 
     #[test]
-    fn messages_of_the_release_before_are_read() {
+    fn reads_messages_of_the_previous_release() {
         let id = |index| codec::log_id(3, 6, index);
         let vote = Vote { leader_id: LeaderId { term: 3, node_id: 6 }, committed: true };
         let payloads = [Payload::Blank, Payload::Normal(Command(Bytes::from_static(b"one")))];
         let entries = payloads.into_iter().zip(8..).map(|(payload, at)| Entry { log_id: id(at), payload }).collect();
         let (prev_log_id, leader_commit) = (Some(id(7)), Some(id(5)));
-        let questions = [
-            Question::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }),
-            Question::Vote(VoteRequest::new(vote, Some(id(9)))),
-            Question::PreVote(VoteRequest::new(vote, None)),
-            Question::Transfer(TransferLeaderRequest::new(vote, 9, Some(id(9)))),
+        let requests = [
+            RaftRequest::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }),
+            RaftRequest::Vote(VoteRequest::new(vote, Some(id(9)))),
+            RaftRequest::PreVote(VoteRequest::new(vote, None)),
+            RaftRequest::Transfer(TransferLeaderRequest::new(vote, 9, Some(id(9)))),
         ];
-        let kept = golden_list("raft_questions_1.bin", &questions.each_ref().map(Question::encode));
-        for (kept, question) in kept.iter().zip(&questions) {
-            assert_eq!(format!("{:?}", Question::decode(kept).unwrap()), format!("{question:?}"));
+        let kept = golden_list("raft_questions_1.bin", &requests.each_ref().map(RaftRequest::encode));
+        for (kept, raft_request) in kept.iter().zip(&requests) {
+            assert_eq!(format!("{:?}", RaftRequest::decode(kept).unwrap()), format!("{raft_request:?}"));
         }
         let replies = [
-            Reply::Append(AppendEntriesResponse::Success),
-            Reply::Append(AppendEntriesResponse::PartialSuccess(Some(id(4)))),
-            Reply::Append(AppendEntriesResponse::Conflict),
-            Reply::Append(AppendEntriesResponse::HigherVote(vote)),
-            Reply::Vote(VoteResponse { vote, vote_granted: true, last_log_id: Some(id(2)) }),
-            Reply::Transfer(Ok(())),
-            Reply::Transfer(Err("why".into())),
-            Reply::Snapshot(SnapshotResponse { vote }),
+            RaftResponse::Append(AppendEntriesResponse::Success),
+            RaftResponse::Append(AppendEntriesResponse::PartialSuccess(Some(id(4)))),
+            RaftResponse::Append(AppendEntriesResponse::Conflict),
+            RaftResponse::Append(AppendEntriesResponse::HigherVote(vote)),
+            RaftResponse::Vote(VoteResponse { vote, vote_granted: true, last_log_id: Some(id(2)) }),
+            RaftResponse::Transfer(Ok(())),
+            RaftResponse::Transfer(Err("why".into())),
+            RaftResponse::Snapshot(SnapshotResponse { vote }),
         ];
-        let kept = golden_list("raft_replies_1.bin", &replies.each_ref().map(Reply::encode));
-        assert_eq!(kept.iter().filter_map(Reply::decode).collect::<Vec<_>>(), replies);
+        let kept = golden_list("raft_replies_1.bin", &replies.each_ref().map(RaftResponse::encode));
+        assert_eq!(kept.iter().filter_map(RaftResponse::decode).collect::<Vec<_>>(), replies);
         let meta = SnapshotMeta { last_log_id: Some(id(9)), ..SnapshotMeta::default() };
         let kept = golden("raft_snapshot_head_1.bin", &put_snapshot_head(&vote, &meta));
         assert_eq!(snapshot_head(&kept.into()), Some((vote, meta)));
@@ -351,12 +352,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(question in question(), reply in reply()) {
-            let bytes = question.encode();
-            let again = Question::decode(&bytes).unwrap();
-            prop_assert_eq!(format!("{again:?}"), format!("{question:?}"));
+        fn reads_back_what_it_wrote(raft_request in raft_request(), reply in reply()) {
+            let bytes = raft_request.encode();
+            let again = RaftRequest::decode(&bytes).unwrap();
+            prop_assert_eq!(format!("{again:?}"), format!("{raft_request:?}"));
             prop_assert_eq!(again.encode(), bytes);
-            prop_assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+            prop_assert_eq!(RaftResponse::decode(&reply.encode()), Some(reply));
         }
 
         #[test]
@@ -365,16 +366,16 @@ mod tests {
                 *first = VERSION;
             }
             let bytes = Bytes::from(bytes);
-            Question::decode(&bytes);
-            Reply::decode(&bytes);
+            RaftRequest::decode(&bytes);
+            RaftResponse::decode(&bytes);
             snapshot_head(&bytes);
         }
 
         #[test]
-        fn a_message_that_is_cut_off_is_refused(question in question(), cut: prop::sample::Index) {
-            let bytes = question.encode();
+        fn a_message_that_is_cut_off_is_refused(raft_request in raft_request(), cut: prop::sample::Index) {
+            let bytes = raft_request.encode();
             let cut = cut.index(bytes.len());
-            prop_assert!(Question::decode(&bytes.slice(..cut)).is_none());
+            prop_assert!(RaftRequest::decode(&bytes.slice(..cut)).is_none());
         }
     }
 }

@@ -18,9 +18,9 @@ use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, oneshot};
 
 use super::codec::{self, Checkpoint};
-use super::frame::{BatchBuf, Head, Kind, entry_size};
-use super::index::{GroupLog, Place, Slot};
-use super::log::{Extent, Shared};
+use super::frame::{BatchBuf, FrameHeader, FrameKind, entry_size};
+use super::index::{EntrySlot, FrameLocation, GroupLog};
+use super::log::{LogContext, LogUsage};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
 
@@ -31,55 +31,55 @@ const BATCH_BYTES: usize = 8 << 20;
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
 /// The recipient to notify once an operation is durable.
-pub(crate) enum Done {
+pub(crate) enum WriteCallback {
     Raft(IOFlushed<TypeConfig>),
     Waiter(oneshot::Sender<io::Result<()>>),
-    Nobody,
+    Ignore,
 }
 
-impl Done {
-    fn tell(self, result: io::Result<()>) {
+impl WriteCallback {
+    fn notify(self, result: io::Result<()>) {
         match self {
-            Done::Raft(callback) => callback.io_completed(result),
+            WriteCallback::Raft(callback) => callback.io_completed(result),
             // The caller may have been cancelled.
-            Done::Waiter(waiter) => drop(waiter.send(result)),
-            Done::Nobody => {}
+            WriteCallback::Waiter(waiter) => drop(waiter.send(result)),
+            WriteCallback::Ignore => {}
         }
     }
 }
 
 /// One operation of one group.
-pub(crate) struct Op {
+pub(crate) struct LogOp {
     pub(crate) group: Arc<GroupLog>,
-    pub(crate) what: What,
-    pub(crate) done: Done,
+    pub(crate) kind: LogOpKind,
+    pub(crate) done: WriteCallback,
 }
 
-pub(crate) enum What {
+pub(crate) enum LogOpKind {
     Append(Vec<Entry>),
     /// Rewrites existing entries so that their old segment can be deleted.
     CarryOver(Vec<Entry>),
     Vote(Vote),
     /// The removed slots are dropped once the record is durable.
-    TruncateAfter(Option<LogId>, VecDeque<Slot>),
-    Purged(LogId, VecDeque<Slot>),
+    TruncateAfter(Option<LogId>, VecDeque<EntrySlot>),
+    Purged(LogId, VecDeque<EntrySlot>),
     Created,
     Deleted,
     /// Writes only the newest commit index, if it is still unwritten.
     Flush,
 }
 
-impl Op {
+impl LogOp {
     fn size(&self) -> usize {
-        match &self.what {
-            What::Append(entries) | What::CarryOver(entries) => entries.iter().map(entry_size).sum(),
+        match &self.kind {
+            LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) => entries.iter().map(entry_size).sum(),
             _ => 128,
         }
     }
 }
 
 /// A group's state as of the end of the log.
-struct Known {
+struct GroupTail {
     group: Arc<GroupLog>,
     check: Checkpoint,
     /// One more than the last entry's index.
@@ -99,8 +99,8 @@ pub(crate) struct WriterOptions {
 pub(crate) struct Writer {
     segments: Segments,
     options: WriterOptions,
-    shared: Arc<Shared>,
-    known: HashMap<GroupId, Known>,
+    shared: Arc<LogContext>,
+    known: HashMap<GroupId, GroupTail>,
     /// Older segments, oldest first, with their lengths.
     old: VecDeque<(Arc<Segment>, u64)>,
     active: Arc<Segment>,
@@ -116,7 +116,7 @@ impl Writer {
     pub(crate) fn start(
         segments: Segments,
         options: WriterOptions,
-        shared: Arc<Shared>,
+        shared: Arc<LogContext>,
         groups: &[Arc<GroupLog>],
         old: Vec<(Arc<Segment>, u64)>,
         last_batch: u64,
@@ -125,7 +125,7 @@ impl Writer {
         let header = SegmentHeader { number: previous + 1, previous_end, previous_batch: last_batch };
         let active = Arc::new(shared.wait_for_space(|| segments.create(header, &[], false))?);
         let buf = BatchBuf { bytes: Vec::new(), segment: active.number, batch: last_batch + 1 };
-        let known = groups.iter().map(|group| (group.id, Known::of(group))).collect();
+        let known = groups.iter().map(|group| (group.id, GroupTail::of(group))).collect();
         let mut this = Self {
             segments,
             options,
@@ -141,24 +141,24 @@ impl Writer {
         this.put_checkpoints();
         this.shared.wait_for_space(|| this.put())?;
         this.sync()?;
-        this.collect()?;
+        this.delete_unused_segments()?;
         Ok(this)
     }
 
     /// Serves operations until all senders are gone.
-    pub(crate) fn run(mut self, queue: &Receiver<Op>) {
+    pub(crate) fn run(mut self, queue: &Receiver<LogOp>) {
         let mut ops = Vec::new();
         let mut next = None;
         while let Some(first) = next.take().or_else(|| queue.recv().ok()) {
             let bytes = gather(first, queue, &mut ops, &mut next);
             let written = self.write(&mut ops, bytes);
-            let durable = written.and_then(|places| self.sync().map(|()| places));
-            self.settle(&mut ops, durable);
+            let durable = written.and_then(|locations| self.sync().map(|()| locations));
+            self.complete_batch(&mut ops, durable);
         }
     }
 
     /// Like [`Writer::run`], for a disk with simulated latency: other tasks run between a write and its sync.
-    pub(crate) async fn run_as_task(mut self, queue: Receiver<Op>, wake: Arc<Notify>) {
+    pub(crate) async fn run_as_task(mut self, queue: Receiver<LogOp>, wake: Arc<Notify>) {
         let mut ops = Vec::new();
         let mut next = None;
         loop {
@@ -173,20 +173,20 @@ impl Writer {
             let bytes = gather(first, &queue, &mut ops, &mut next);
             let written = self.write(&mut ops, bytes);
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
-            let durable = written.and_then(|places| self.sync().map(|()| places));
-            self.settle(&mut ops, durable);
+            let durable = written.and_then(|locations| self.sync().map(|()| locations));
+            self.complete_batch(&mut ops, durable);
         }
     }
 
     /// Completes a group commit and reports the result to each operation.
-    fn settle(&mut self, ops: &mut Vec<Op>, durable: io::Result<VecDeque<(u64, u32)>>) {
+    fn complete_batch(&mut self, ops: &mut Vec<LogOp>, durable: io::Result<VecDeque<(u64, u32)>>) {
         match durable {
-            Ok(mut places) => {
+            Ok(mut locations) => {
                 for op in ops.drain(..) {
-                    self.finish(op, &mut places);
+                    self.finish(op, &mut locations);
                 }
                 self.evict();
-                if let Err(e) = self.collect() {
+                if let Err(e) = self.delete_unused_segments() {
                     self.shared.fail(format!("delete a log segment in {}: {e}", self.segments.dir().display()));
                 }
             }
@@ -194,24 +194,24 @@ impl Writer {
                 let failed = || format!("write log in {}: {e}", self.segments.dir().display());
                 let reason = self.shared.fatal().unwrap_or_else(failed);
                 self.shared.fail(reason.clone());
-                ops.drain(..).for_each(|op| op.done.tell(Err(io::Error::other(reason.clone()))));
+                ops.drain(..).for_each(|op| op.done.notify(Err(io::Error::other(reason.clone()))));
             }
         }
     }
 
     /// Writes a group commit and returns the offset and length of each entry.
-    fn write(&mut self, ops: &mut [Op], bytes: usize) -> io::Result<VecDeque<(u64, u32)>> {
+    fn write(&mut self, ops: &mut [LogOp], bytes: usize) -> io::Result<VecDeque<(u64, u32)>> {
         if let Some(reason) = self.shared.fatal() {
             return Err(io::Error::other(reason));
         }
-        let mut places = VecDeque::new();
+        let mut locations = VecDeque::new();
         if self.end + bytes as u64 > self.options.segment_bytes && self.end > HEADER as u64 {
             let shared = Arc::clone(&self.shared);
             shared.wait_for_space(|| self.rotate())?;
         }
         let mut entries = 0;
         for op in ops.iter_mut() {
-            entries += self.encode(op, &mut places);
+            entries += self.encode(op, &mut locations);
         }
         for op in ops.iter() {
             self.encode_committed(&op.group);
@@ -221,55 +221,55 @@ impl Writer {
         metrics.log_batch_entries.observe(entries as f64);
         metrics.log_batch_bytes.observe(self.buf.bytes.len() as f64);
         self.shared.wait_for_space(|| self.put())?;
-        Ok(places)
+        Ok(locations)
     }
 
     /// Appends an operation's frames to the batch and returns the number of entries.
-    fn encode(&mut self, op: &mut Op, places: &mut VecDeque<(u64, u32)>) -> u64 {
+    fn encode(&mut self, op: &mut LogOp, locations: &mut VecDeque<(u64, u32)>) -> u64 {
         let id = op.group.id;
-        if matches!(op.what, What::Created) {
-            self.known.insert(id, Known::of(&op.group));
+        if matches!(op.kind, LogOpKind::Created) {
+            self.known.insert(id, GroupTail::of(&op.group));
         }
         // Queued operations of a deleted group write nothing, even if a new group has the same id.
         let known = self.known.get_mut(&id).filter(|known| Arc::ptr_eq(&known.group, &op.group));
         let Some(known) = known else {
-            if let What::Append(entries) | What::CarryOver(entries) = &mut op.what {
+            if let LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) = &mut op.kind {
                 entries.clear();
             }
             return 0;
         };
-        match &op.what {
-            What::Append(entries) | What::CarryOver(entries) => {
+        match &op.kind {
+            LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) => {
                 for entry in entries {
                     let (at, len) = self.buf.push_entry(id, entry);
-                    places.push_back((self.end + at as u64, len as u32));
+                    locations.push_back((self.end + at as u64, len as u32));
                     known.next = known.next.max(entry.log_id.index() + 1);
                 }
                 return entries.len() as u64;
             }
-            What::Vote(vote) => {
+            LogOpKind::Vote(vote) => {
                 let leader = vote.leader_id;
-                let head = Head::new(Kind::Vote, id).with_vote(leader.term, leader.node_id, vote.committed);
+                let head = FrameHeader::new(FrameKind::Vote, id).with_vote(leader.term, leader.node_id, vote.committed);
                 self.buf.push(head, |_| {});
                 known.check.vote = Some(*vote);
             }
-            What::TruncateAfter(last, _) => {
-                self.buf.push(Head::new(Kind::TruncateAfter, id).with_log_id(last.as_ref()), |_| {});
+            LogOpKind::TruncateAfter(last, _) => {
+                self.buf.push(FrameHeader::new(FrameKind::TruncateAfter, id).with_log_id(last.as_ref()), |_| {});
                 known.next = known.next.min(last.map_or(0, |l| l.index() + 1));
             }
-            What::Purged(upto, _) => {
-                self.buf.push(Head::new(Kind::Purged, id).with_log_id(Some(upto)), |_| {});
+            LogOpKind::Purged(upto, _) => {
+                self.buf.push(FrameHeader::new(FrameKind::Purged, id).with_log_id(Some(upto)), |_| {});
                 known.check.purged = known.check.purged.max(Some(*upto));
                 known.next = known.next.max(upto.index() + 1);
             }
-            What::Created => {
-                self.buf.push(Head::new(Kind::GroupCreated, id).with_replica(op.group.replica), |_| {});
+            LogOpKind::Created => {
+                self.buf.push(FrameHeader::new(FrameKind::GroupCreated, id).with_replica(op.group.replica), |_| {});
             }
-            What::Deleted => {
-                self.buf.push(Head::new(Kind::GroupDeleted, id), |_| {});
+            LogOpKind::Deleted => {
+                self.buf.push(FrameHeader::new(FrameKind::GroupDeleted, id), |_| {});
                 self.known.remove(&id);
             }
-            What::Flush => {}
+            LogOpKind::Flush => {}
         }
         0
     }
@@ -284,14 +284,14 @@ impl Writer {
         };
         state.committed_is_new = false;
         known.check.committed = Some(committed);
-        self.buf.push(Head::new(Kind::Committed, group.id).with_log_id(Some(&committed)), |_| {});
+        self.buf.push(FrameHeader::new(FrameKind::Committed, group.id).with_log_id(Some(&committed)), |_| {});
     }
 
     fn put_checkpoints(&mut self) {
-        let mut all: Vec<&Known> = self.known.values().collect();
+        let mut all: Vec<&GroupTail> = self.known.values().collect();
         all.sort_unstable_by_key(|known| known.group.id);
         for known in all {
-            let head = Head::new(Kind::Checkpoint, known.group.id);
+            let head = FrameHeader::new(FrameKind::Checkpoint, known.group.id);
             self.buf.push(head, |out| codec::put_checkpoint(out, &known.check));
         }
     }
@@ -335,44 +335,44 @@ impl Writer {
     }
 
     /// Updates the group's index for a durable operation and notifies the caller.
-    fn finish(&mut self, op: Op, places: &mut VecDeque<(u64, u32)>) {
-        match op.what {
-            What::Append(entries) if entries.is_empty() => {
-                op.done.tell(Err(io::Error::other(format!("group {} is deleted", op.group.id))));
+    fn finish(&mut self, op: LogOp, locations: &mut VecDeque<(u64, u32)>) {
+        match op.kind {
+            LogOpKind::Append(entries) if entries.is_empty() => {
+                op.done.notify(Err(io::Error::other(format!("group {} is deleted", op.group.id))));
                 return;
             }
-            What::Append(entries) => {
+            LogOpKind::Append(entries) => {
                 for entry in &entries {
-                    let Some((offset, len)) = places.pop_front() else { break };
-                    op.group.written(&entry.log_id, Place { segment: self.active.clone(), offset, len });
+                    let Some((offset, len)) = locations.pop_front() else { break };
+                    op.group.written(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
                     self.cached.push_back((op.group.clone(), entry.log_id.index(), len as usize));
                     self.cached_bytes += u64::from(len);
                 }
             }
-            What::CarryOver(entries) => {
-                for (entry, (offset, len)) in entries.iter().zip(places.drain(..entries.len())) {
-                    op.group.written(&entry.log_id, Place { segment: self.active.clone(), offset, len });
+            LogOpKind::CarryOver(entries) => {
+                for (entry, (offset, len)) in entries.iter().zip(locations.drain(..entries.len())) {
+                    op.group.written(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
                 }
             }
-            What::Created | What::Deleted | What::Flush => {}
-            What::Vote(vote) => op.group.state.lock().vote = Some(vote),
-            What::TruncateAfter(last, slots) => {
+            LogOpKind::Created | LogOpKind::Deleted | LogOpKind::Flush => {}
+            LogOpKind::Vote(vote) => op.group.state.lock().vote = Some(vote),
+            LogOpKind::TruncateAfter(last, slots) => {
                 op.group.truncated(last.as_ref());
                 drop(slots);
             }
-            What::Purged(upto, slots) => {
+            LogOpKind::Purged(upto, slots) => {
                 op.group.purged(&upto);
                 drop(slots);
             }
         }
-        op.done.tell(Ok(()));
+        op.done.notify(Ok(()));
     }
 
     /// Evicts the oldest cached entries while the cache is over its limit or they have no readers left.
     fn evict(&mut self) {
         let limit = self.options.cache_bytes;
         while let Some((group, index, len)) = self.cached.front()
-            && (self.cached_bytes > limit || !group.is_read(*index))
+            && (self.cached_bytes > limit || !group.may_be_read(*index))
         {
             group.evict(*index);
             self.cached_bytes -= *len as u64;
@@ -382,7 +382,7 @@ impl Writer {
     }
 
     /// Deletes the oldest segments that no entry needs.
-    fn collect(&mut self) -> io::Result<()> {
+    fn delete_unused_segments(&mut self) -> io::Result<()> {
         while let Some((oldest, len)) = self.old.pop_front() {
             match Arc::try_unwrap(oldest) {
                 Ok(unused) => self.segments.remove(unused, self.options.recycle)?,
@@ -400,14 +400,14 @@ impl Writer {
             too_long
         });
         let due = due.last().map(|(segment, _)| segment.number);
-        self.shared.set_extent(Extent { newest: self.active.number, live_bytes, due }, self.old.len() + 1);
+        self.shared.set_usage(LogUsage { newest: self.active.number, live_bytes, due }, self.old.len() + 1);
         Ok(())
     }
 }
 
 /// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into
 /// `next`.
-fn gather(first: Op, queue: &Receiver<Op>, ops: &mut Vec<Op>, next: &mut Option<Op>) -> usize {
+fn gather(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mut Option<LogOp>) -> usize {
     let mut bytes = first.size();
     ops.push(first);
     while let Ok(op) = queue.try_recv() {
@@ -421,7 +421,7 @@ fn gather(first: Op, queue: &Receiver<Op>, ops: &mut Vec<Op>, next: &mut Option<
     bytes
 }
 
-impl Known {
+impl GroupTail {
     fn of(group: &Arc<GroupLog>) -> Self {
         let state = group.state.lock();
         let check =

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::result::Element;
+use super::result::RuleSample;
 use crate::model::{Labels, METRIC_NAME};
 use crate::promql::exec::column::Sample;
 
@@ -23,7 +23,7 @@ pub const ALERTS: &str = "ALERTS";
 /// Metric whose value is the time an alert became active.
 pub const ALERTS_FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// How long a resolved alert is retained, in case an Alertmanager missed the resolution.
-const RESOLVED_KEPT_MS: i64 = 15 * 60_000;
+const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlertState {
@@ -74,13 +74,13 @@ impl AlertTimes {
     }
 
     /// Updates a present alert: it fires if `hold_ms` has elapsed, and is pending otherwise.
-    fn hold(&mut self, now: i64, hold_ms: i64) {
+    fn update_present(&mut self, now: i64, hold_ms: i64) {
         self.kept_since = None;
         let fires = self.state() == AlertState::Firing;
         if now - self.active_at >= hold_ms {
             self.fired_at = if fires { self.fired_at } else { Some(now) };
             self.resolved_at = None;
-        } else if fires || self.resolved_at.is_some_and(|at| now - at > RESOLVED_KEPT_MS) {
+        } else if fires || self.resolved_at.is_some_and(|at| now - at > RESOLVED_RETENTION_MS) {
             (self.fired_at, self.resolved_at) = (None, None);
         }
     }
@@ -109,9 +109,9 @@ pub fn advance(alerts: &mut Alerts, present: &BTreeSet<Labels>, now: i64, timing
         if !alert.is_active() {
             alert.active_at = now;
         }
-        alert.hold(now, timing.hold_ms);
+        alert.update_present(now, timing.hold_ms);
     }
-    alerts.retain(|labels, alert| present.contains(labels) || stays(alert, now, timing.keep_firing_ms));
+    alerts.retain(|labels, alert| present.contains(labels) || update_absent(alert, now, timing.keep_firing_ms));
     let active = alerts.values().filter(|alert| alert.is_active()).count() as i64;
     if timing.limit > 0 && active > timing.limit {
         alerts.clear();
@@ -121,12 +121,12 @@ pub fn advance(alerts: &mut Alerts, present: &BTreeSet<Labels>, now: i64, timing
 }
 
 /// Updates an absent alert, and returns whether to retain it.
-fn stays(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
+fn update_absent(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
     match alert.state() {
         AlertState::Pending | AlertState::Inactive => {
             // A pending alert that fired earlier reverts to resolved.
             alert.active_at = alert.fired_at.unwrap_or(alert.active_at);
-            alert.resolved_at.is_some_and(|at| now - at <= RESOLVED_KEPT_MS)
+            alert.resolved_at.is_some_and(|at| now - at <= RESOLVED_RETENTION_MS)
         }
         AlertState::Firing => {
             let since = *alert.kept_since.get_or_insert(now);
@@ -140,7 +140,7 @@ fn stays(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
 
 /// The `ALERTS` and `ALERTS_FOR_STATE` series of a rule. `rule_labels` are unexpanded: as in Prometheus, a label whose
 /// template expands to an empty string shows the template's source here.
-pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: &Alerts) -> Vec<Element> {
+pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: &Alerts) -> Vec<RuleSample> {
     let mut series = Vec::new();
     for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.is_active()) {
         let mut builder = Labels::from_pairs(rule_labels).to_builder();
@@ -151,9 +151,9 @@ pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: 
         let mut since = builder.clone();
         let state = alert.state().as_str();
         let labels = builder.set(METRIC_NAME, ALERTS).set("alertstate", state).build();
-        series.push(Element { labels, value: Sample::Float(1.0) });
+        series.push(RuleSample { labels, value: Sample::Float(1.0) });
         let labels = since.set(METRIC_NAME, ALERTS_FOR_STATE).build();
-        series.push(Element { labels, value: Sample::Float(alert.active_at.div_euclid(1000) as f64) });
+        series.push(RuleSample { labels, value: Sample::Float(alert.active_at.div_euclid(1000) as f64) });
     }
     series
 }
@@ -230,7 +230,7 @@ mod tests {
     fn more_alerts_than_the_limit_are_forgotten() {
         let present: BTreeSet<Labels> = ["a", "b"].map(|i| Labels::from_pairs([("i", i)])).into();
         let (mut alerts, limited) = (Alerts::new(), AlertTiming { limit: 1, ..AlertTiming::default() });
-        let why = advance(&mut alerts, &present, 0, limited).unwrap_err();
-        assert_eq!((why.as_str(), alerts.len()), ("exceeded limit of 1 with 2 alerts", 0));
+        let error = advance(&mut alerts, &present, 0, limited).unwrap_err();
+        assert_eq!((error.as_str(), alerts.len()), ("exceeded limit of 1 with 2 alerts", 0));
     }
 }

@@ -11,8 +11,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::{ALERT_NAME, AlertTiming};
 use super::file::{Group, Rule, RuleKind};
-use super::result::{Element, shown_value};
-use super::template::{Answers, Data, Needs, Strings, Template, strings};
+use super::result::{RuleSample, template_value};
+use super::template::{Data, NeedsQuery, Strings, Template, TemplateQueryResults, string_map};
 use crate::model::{Labels, METRIC_NAME};
 use crate::promql::ast::{Ast, Expr, ExprId};
 use crate::promql::{ParseOptions, parse};
@@ -23,7 +23,7 @@ pub struct CompiledRule {
     pub name: Box<str>,
     pub query: Arc<Ast>,
     /// A hash of each selector of the query, its range included.
-    pub reads: Box<[u64]>,
+    pub selector_hashes: Box<[u64]>,
     /// The rule's and the group's labels, with templates unexpanded.
     pub labels: BTreeMap<String, String>,
     /// `None` for a recording rule.
@@ -42,12 +42,12 @@ pub struct CompiledAlert {
 
 /// The values available to templates besides the query result.
 #[derive(Debug, Clone)]
-pub struct Surroundings {
+pub struct TemplateEnv {
     pub external_labels: Strings,
     /// The URL for the `externalURL` and `pathPrefix` functions, which fail if it is `None`.
     pub external_url: Option<Arc<str>>,
     /// The value of `$externalURL`.
-    pub shown_url: Arc<str>,
+    pub external_url_variable: Arc<str>,
 }
 
 /// A present alert with its templates expanded.
@@ -60,7 +60,7 @@ pub struct PresentAlert {
 
 impl CompiledRule {
     /// Compiles the rules of a group; an error names the rule.
-    pub fn of(group: &Group, options: ParseOptions) -> Result<Vec<Self>, String> {
+    pub fn compile_group(group: &Group, options: ParseOptions) -> Result<Vec<Self>, String> {
         let compile = |rule: &Rule| Self::compile(group, rule, options).map_err(|e| format!("{}: {e}", rule.name()));
         group.rules.iter().map(compile).collect()
     }
@@ -83,21 +83,21 @@ impl CompiledRule {
                 Some(CompiledAlert { timing, labels, annotations })
             }
         };
-        let reads = reads(&query);
-        Ok(Self { name: rule.name().into(), query, reads, labels, alert, limit: group.limit })
+        let selector_hashes = selector_hashes(&query);
+        Ok(Self { name: rule.name().into(), query, selector_hashes, labels, alert, limit: group.limit })
     }
 
     /// Converts the query results of a recording rule into its series.
-    pub fn record(&self, results: Vec<Element>) -> Result<Vec<Element>, String> {
-        let named = |result: Element| {
+    pub fn record(&self, results: Vec<RuleSample>) -> Result<Vec<RuleSample>, String> {
+        let named = |result: RuleSample| {
             let mut labels = result.labels.to_builder();
             labels.set(METRIC_NAME, &self.name);
             for (name, value) in &self.labels {
                 labels.set(name, value);
             }
-            Element { labels: labels.build(), value: result.value }
+            RuleSample { labels: labels.build(), value: result.value }
         };
-        let series: Vec<Element> = results.into_iter().map(named).collect();
+        let series: Vec<RuleSample> = results.into_iter().map(named).collect();
         if !are_unique(series.iter().map(|one| &one.labels)) {
             return Err("vector contains metrics with the same labelset after applying rule labels".into());
         }
@@ -109,7 +109,7 @@ impl CompiledRule {
     }
 }
 
-fn reads(query: &Ast) -> Box<[u64]> {
+fn selector_hashes(query: &Ast) -> Box<[u64]> {
     let selector = |id: &ExprId| match query.expr(*id) {
         Expr::Vector(selector) => Some(format!("{selector:?}")),
         Expr::Matrix(matrix) => Some(format!("{:?} {}", query.selector(*id), matrix.range_ms)),
@@ -124,20 +124,22 @@ impl CompiledAlert {
     pub fn present(
         &self,
         name: &str,
-        results: &[Element],
+        results: &[RuleSample],
         now_ms: i64,
-        around: &Surroundings,
-        answers: &Answers,
-    ) -> Result<Result<Vec<PresentAlert>, String>, Needs> {
+        template_env: &TemplateEnv,
+        template_results: &TemplateQueryResults,
+    ) -> Result<Result<Vec<PresentAlert>, String>, NeedsQuery> {
         let mut alerts = Vec::with_capacity(results.len());
         for result in results {
             let data = Arc::new(Data {
-                labels: strings(result.labels.iter()),
-                external_labels: Arc::clone(&around.external_labels),
-                external_url: Arc::clone(&around.shown_url),
-                value: shown_value(&result.value),
+                labels: string_map(result.labels.iter()),
+                external_labels: Arc::clone(&template_env.external_labels),
+                external_url: Arc::clone(&template_env.external_url_variable),
+                value: template_value(&result.value),
             });
-            let expand = |template: &Template| template.expand(&data, now_ms, around.external_url.as_deref(), answers);
+            let expand = |template: &Template| {
+                template.expand(&data, now_ms, template_env.external_url.as_deref(), template_results)
+            };
             let mut labels = result.labels.to_builder();
             labels.remove(METRIC_NAME);
             for (name, template) in &self.labels {
@@ -145,7 +147,10 @@ impl CompiledAlert {
             }
             labels.set(ALERT_NAME, name);
             let expanded = self.annotations.iter().map(|(name, template)| Ok((name.to_string(), expand(template)?)));
-            alerts.push(PresentAlert { labels: labels.build(), annotations: expanded.collect::<Result<_, Needs>>()? });
+            alerts.push(PresentAlert {
+                labels: labels.build(),
+                annotations: expanded.collect::<Result<_, NeedsQuery>>()?,
+            });
         }
         match are_unique(alerts.iter().map(|alert| &alert.labels)) {
             true => Ok(Ok(alerts)),

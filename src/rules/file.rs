@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use super::template::Template;
-use super::yaml::{self, Decoder, Fields, Node, Place};
+use super::yaml::{self, Fields, Node, YamlDecoder, YamlPosition};
 use crate::model::METRIC_NAME;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
 use crate::promql::{ParseOptions, parse};
@@ -78,7 +78,7 @@ pub struct FileOptions {
     /// Ignores unknown fields instead of reporting them.
     pub ignores_unknown: bool,
     /// Accepts Mimir's additional fields.
-    pub knows_mimir: bool,
+    pub allows_mimir_fields: bool,
     /// Accepts only names that are valid in Prometheus 2.
     pub legacy_names: bool,
     pub parse: ParseOptions,
@@ -109,34 +109,38 @@ const GROUP_FIELDS: [&str; 9] = [
     "evaluation_delay",
 ];
 /// The number of leading `GROUP_FIELDS` that Prometheus supports.
-const OF_PROMETHEUS: usize = 6;
+const PROMETHEUS_FIELD_COUNT: usize = 6;
 const RULE_FIELDS: [&str; 7] = ["record", "alert", "expr", "for", "keep_firing_for", "labels", "annotations"];
 
 /// Parses a rule file. An error has one line per problem.
 pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     let (root, has_more_documents) = yaml::parse(text)?;
     let Some(root) = root else { return Ok(RuleFile { has_more_documents, ..RuleFile::default() }) };
-    let mut decoder = Decoder::new(options.ignores_unknown);
+    let mut decoder = YamlDecoder::new(options.ignores_unknown);
     // Files for mimirtool and cortextool have a namespace.
-    let known = if options.knows_mimir { &["groups", "namespace"][..] } else { &["groups"][..] };
+    let known = if options.allows_mimir_fields { &["groups", "namespace"][..] } else { &["groups"][..] };
     let fields = decoder.fields(&root, FILE, known);
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
     let nodes = decoder.list(fields.get("groups"), "[]rulefmt.RuleGroup");
-    let mut checker = Checker { options, errors: Vec::new() };
-    let groups: Vec<Group> = nodes.iter().map(|node| group(&mut decoder, node, &mut checker)).collect();
-    if let Err(why) = decoder.finish() {
+    let mut validator = RuleValidator { options, errors: Vec::new() };
+    let groups: Vec<Group> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
+    if let Err(reason) = decoder.finish() {
         // Prometheus decodes a file twice and reports this error both times.
-        let again = if root.tag() == "!!map" { None } else { Some(why.replace(FILE, "rulefmt.ruleGroups")) };
-        return Err([Some(why), again].into_iter().flatten().collect::<Vec<_>>().join("\n"));
+        let again = if root.tag() == "!!map" { None } else { Some(reason.replace(FILE, "rulefmt.ruleGroups")) };
+        return Err([Some(reason), again].into_iter().flatten().collect::<Vec<_>>().join("\n"));
     }
     let mut errors = Vec::new();
     let mut names = HashSet::new();
-    for ((node, group), found) in nodes.iter().zip(&groups).zip(checker.errors) {
+    for ((node, group), found) in nodes.iter().zip(&groups).zip(validator.errors) {
         if group.name.is_empty() {
-            errors.push(format!("{}Groupname must not be empty", at(node.place)));
+            errors.push(format!("{}Groupname must not be empty", position_prefix(node.position)));
         }
         if !names.insert(&group.name) {
-            errors.push(format!("{}groupname: \"{}\" is repeated in the same file", at(node.place), group.name));
+            errors.push(format!(
+                "{}groupname: \"{}\" is repeated in the same file",
+                position_prefix(node.position),
+                group.name
+            ));
         }
         errors.extend(found);
     }
@@ -146,24 +150,25 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
 /// Parses a single group in the format of the configuration API.
 pub fn read_group(text: &str, options: FileOptions) -> Result<Group, String> {
     let (root, _) = yaml::parse(text)?;
-    let mut decoder = Decoder::new(options.ignores_unknown);
-    let mut checker = Checker { options, errors: Vec::new() };
-    let empty = Arc::new(Node { place: Place::default(), kind: yaml::Kind::Map(Vec::new()) });
-    let group = group(&mut decoder, &root.unwrap_or(empty), &mut checker);
+    let mut decoder = YamlDecoder::new(options.ignores_unknown);
+    let mut validator = RuleValidator { options, errors: Vec::new() };
+    let empty = Arc::new(Node { position: YamlPosition::default(), kind: yaml::YamlKind::Map(Vec::new()) });
+    let group = group(&mut decoder, &root.unwrap_or(empty), &mut validator);
     decoder.finish()?;
-    let mut errors = checker.errors.concat();
+    let mut errors = validator.errors.concat();
     if group.name.is_empty() {
         errors.insert(0, "Groupname must not be empty".into());
     }
     if errors.is_empty() { Ok(group) } else { Err(errors.join("\n")) }
 }
 
-fn at(place: Place) -> String {
-    format!("{}:{}: ", place.line, place.column)
+fn position_prefix(position: YamlPosition) -> String {
+    format!("{}:{}: ", position.line, position.column)
 }
 
-fn group(decoder: &mut Decoder, node: &Node, checker: &mut Checker) -> Group {
-    let known = if checker.options.knows_mimir { &GROUP_FIELDS[..] } else { &GROUP_FIELDS[..OF_PROMETHEUS] };
+fn group(decoder: &mut YamlDecoder, node: &Node, validator: &mut RuleValidator) -> Group {
+    let known =
+        if validator.options.allows_mimir_fields { &GROUP_FIELDS[..] } else { &GROUP_FIELDS[..PROMETHEUS_FIELD_COUNT] };
     let fields = decoder.fields(node, GROUP, known);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
     let offset = fields.get("query_offset").or_else(|| fields.get("evaluation_delay"));
@@ -173,62 +178,62 @@ fn group(decoder: &mut Decoder, node: &Node, checker: &mut Checker) -> Group {
         interval_ms: decoder.duration(fields.get("interval")).filter(|ms| *ms > 0),
         query_offset_ms: decoder.duration(offset),
         limit: decoder.int(fields.get("limit")),
-        labels: decoder.texts(fields.get("labels")),
+        labels: decoder.string_map(fields.get("labels")),
         rules: Vec::new(),
         source_tenants: tenants.iter().map(|tenant| decoder.text(Some(tenant))).collect(),
         is_aligned: decoder.boolean(fields.get("align_evaluation_time_on_interval")),
     };
     let mut errors: Vec<String> = Vec::new();
-    checker.labels(&group.labels, &mut errors);
+    validator.labels(&group.labels, &mut errors);
     for (number, node) in (1..).zip(nodes) {
-        let (rule, wrong) = rule(decoder, node, checker);
+        let (rule, invalid) = rule(decoder, node, validator);
         let name = Quoted(rule.name());
-        errors.extend(wrong.into_iter().map(|Wrong { places, what }| {
-            let places: String = places.into_iter().map(at).collect();
-            format!("{places}group \"{}\", rule {number}, {name}: {what}", group.name)
+        errors.extend(invalid.into_iter().map(|RuleError { positions, detail }| {
+            let positions: String = positions.into_iter().map(position_prefix).collect();
+            format!("{positions}group \"{}\", rule {number}, {name}: {detail}", group.name)
         }));
         group.rules.push(rule);
     }
-    checker.errors.push(errors);
+    validator.errors.push(errors);
     group
 }
 
-struct Wrong {
+struct RuleError {
     /// Zero or one position, or two for conflicting fields.
-    places: Vec<Place>,
-    what: String,
+    positions: Vec<YamlPosition>,
+    detail: String,
 }
 
-fn rule(decoder: &mut Decoder, node: &Node, checker: &Checker) -> (Rule, Vec<Wrong>) {
+fn rule(decoder: &mut YamlDecoder, node: &Node, validator: &RuleValidator) -> (Rule, Vec<RuleError>) {
     let fields = decoder.fields(node, RULE, &RULE_FIELDS);
     let (record, alert) = (decoder.text(fields.get("record")), decoder.text(fields.get("alert")));
-    let (labels, expr) = (decoder.texts(fields.get("labels")), decoder.text(fields.get("expr")));
-    let only = AlertRule {
+    let (labels, expr) = (decoder.string_map(fields.get("labels")), decoder.text(fields.get("expr")));
+    let alert_rule = AlertRule {
         name: alert.clone(),
         hold_ms: decoder.duration(fields.get("for")).unwrap_or(0),
         keep_firing_ms: decoder.duration(fields.get("keep_firing_for")).unwrap_or(0),
-        annotations: decoder.texts(fields.get("annotations")),
+        annotations: decoder.string_map(fields.get("annotations")),
     };
-    let wrong = checker.rule(&fields, (&record, &only), &expr, &labels);
-    let kind = if alert.is_empty() { RuleKind::Record(record) } else { RuleKind::Alert(only) };
-    (Rule { kind, expr, labels }, wrong)
+    let invalid = validator.rule(&fields, (&record, &alert_rule), &expr, &labels);
+    let kind = if alert.is_empty() { RuleKind::Record(record) } else { RuleKind::Alert(alert_rule) };
+    (Rule { kind, expr, labels }, invalid)
 }
 
 /// Validates rules after their fields have been decoded.
-struct Checker {
+struct RuleValidator {
     options: FileOptions,
     /// One list per group.
     errors: Vec<Vec<String>>,
 }
 
-impl Checker {
+impl RuleValidator {
     fn is_label_name(&self, name: &str) -> bool {
         !name.is_empty() && (!self.options.legacy_names || is_legacy_label_name(name))
     }
 
     fn labels(&self, labels: &BTreeMap<String, String>, errors: &mut Vec<String>) {
-        let wrong = labels.keys().filter(|name| !self.is_label_name(name) || *name == METRIC_NAME);
-        errors.extend(wrong.map(|name| format!("invalid label name: {name}")));
+        let invalid = labels.keys().filter(|name| !self.is_label_name(name) || *name == METRIC_NAME);
+        errors.extend(invalid.map(|name| format!("invalid label name: {name}")));
     }
 
     fn rule(
@@ -237,43 +242,45 @@ impl Checker {
         (record, alert): (&str, &AlertRule),
         expr: &str,
         labels: &BTreeMap<String, String>,
-    ) -> Vec<Wrong> {
-        let place = |name: &str| fields.any(name).map(|node| node.place).unwrap_or_default();
-        let wrong =
-            |names: &[&str], what: String| Wrong { places: names.iter().map(|name| place(name)).collect(), what };
+    ) -> Vec<RuleError> {
+        let position = |name: &str| fields.get_including_null(name).map(|node| node.position).unwrap_or_default();
+        let invalid = |names: &[&str], detail: String| RuleError {
+            positions: names.iter().map(|name| position(name)).collect(),
+            detail,
+        };
         let mut all = Vec::new();
         match (record.is_empty(), alert.name.is_empty()) {
             (false, false) => {
-                all.push(wrong(&["record", "alert"], "only one of 'record' and 'alert' must be set".into()));
+                all.push(invalid(&["record", "alert"], "only one of 'record' and 'alert' must be set".into()));
             }
-            (true, true) => all.push(wrong(&["record", "alert"], "one of 'record' or 'alert' must be set".into())),
+            (true, true) => all.push(invalid(&["record", "alert"], "one of 'record' or 'alert' must be set".into())),
             _ => {}
         }
         if expr.is_empty() {
-            all.push(wrong(&["expr"], "field 'expr' must be set in rule".into()));
+            all.push(invalid(&["expr"], "field 'expr' must be set in rule".into()));
         } else if let Err(e) = parse(expr, self.options.parse) {
-            all.push(wrong(&["expr"], format!("could not parse expression: {e}")));
+            all.push(invalid(&["expr"], format!("could not parse expression: {e}")));
         }
         if !record.is_empty() {
             let recording = self.recording(record, alert);
-            all.extend(recording.into_iter().map(|what| wrong(&["record"], what)));
+            all.extend(recording.into_iter().map(|detail| invalid(&["record"], detail)));
         }
         let mut others = Vec::new();
         self.labels(labels, &mut others);
         let names = alert.annotations.keys().filter(|name| !self.is_label_name(name));
         others.extend(names.map(|name| format!("invalid annotation name: {name}")));
         if !alert.name.is_empty() {
-            let templates = |what: &'static str, texts: &BTreeMap<String, String>| -> Vec<String> {
+            let templates = |detail: &'static str, texts: &BTreeMap<String, String>| -> Vec<String> {
                 let failed = |(name, text): (&String, &String)| {
-                    let why = Template::parse(&alert.name, text).err()?;
-                    Some(format!("{what} {}: {why}", Quoted(name)))
+                    let reason = Template::parse(&alert.name, text).err()?;
+                    Some(format!("{detail} {}: {reason}", Quoted(name)))
                 };
                 texts.iter().filter_map(failed).collect()
             };
             others.extend(templates("label", labels));
             others.extend(templates("annotation", &alert.annotations));
         }
-        all.extend(others.into_iter().map(|what| wrong(&[], what)));
+        all.extend(others.into_iter().map(|detail| invalid(&[], detail)));
         all
     }
 

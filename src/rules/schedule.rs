@@ -21,12 +21,12 @@ const NS_PER_MS: i64 = 1_000_000;
 
 /// The times at which a group is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Grid {
+pub struct SlotGrid {
     interval_ns: i64,
     offset_ns: i64,
 }
 
-impl Grid {
+impl SlotGrid {
     /// The grid of a group in a file. Its offset is a hash of both names, which spreads groups over the interval.
     pub fn of(file: &str, group: &str, interval_ms: i64) -> Self {
         let mut bytes = Vec::with_capacity(file.len() + group.len() + 16);
@@ -74,7 +74,7 @@ impl Grid {
 pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
     let (mut steps, mut begin) = (Vec::new(), 0);
     for (at, rule) in rules.iter().enumerate().skip(1) {
-        if reads(&rule.query, &rules[begin..at]) {
+        if depends_on(&rule.query, &rules[begin..at]) {
             steps.push(begin..at);
             begin = at;
         }
@@ -86,7 +86,7 @@ pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
 }
 
 /// Whether a query may read the output of any of `rules`.
-fn reads(query: &Ast, rules: &[CompiledRule]) -> bool {
+fn depends_on(query: &Ast, rules: &[CompiledRule]) -> bool {
     let nodes = query.post_order(query.root);
     nodes.iter().any(|id| match query.expr(*id) {
         Expr::Vector(selector) => rules.iter().any(|rule| selects(&selector.matchers, rule)),
@@ -100,11 +100,12 @@ fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
         // A selector without a metric name can match any series.
         return true;
     }
-    let takes = |name: &str| of(METRIC_NAME).all(|matcher| matcher.matches(name));
+    let matches_name = |name: &str| of(METRIC_NAME).all(|matcher| matcher.matches(name));
     match rule.alert {
-        None => takes(&rule.name),
+        None => matches_name(&rule.name),
         Some(_) => {
-            (takes(ALERTS) || takes(ALERTS_FOR_STATE)) && of(ALERT_NAME).all(|matcher| matcher.matches(&rule.name))
+            (matches_name(ALERTS) || matches_name(ALERTS_FOR_STATE))
+                && of(ALERT_NAME).all(|matcher| matcher.matches(&rule.name))
         }
     }
 }
@@ -127,7 +128,7 @@ mod tests {
             let number = |name: &str| case[name].as_i64().unwrap();
             let (file, group) = (case["file"].as_str().unwrap(), case["group"].as_str().unwrap());
             let interval = number("interval_s") * 1000;
-            let grid = Grid::of(file, group, interval);
+            let grid = SlotGrid::of(file, group, interval);
             assert_eq!(
                 (grid.offset_ns, grid.slot_at(number("now_s") * 1000)),
                 (number("offset_ns"), number("slot_ms"))
@@ -137,14 +138,14 @@ mod tests {
             assert!(slots.iter().all(|slot| grid.is_slot(*slot) && !grid.is_slot(slot - 1) && !grid.is_slot(slot + 2)));
             assert!(slots.windows(2).all(|pair| pair[1] - pair[0] == interval), "{slots:?}");
         }
-        assert_eq!(Grid::aligned(60_000).slot_at(119_999), 60_000);
-        assert_eq!(Grid::aligned(60_000).slot_at(-1), -60_000);
+        assert_eq!(SlotGrid::aligned(60_000).slot_at(119_999), 60_000);
+        assert_eq!(SlotGrid::aligned(60_000).slot_at(-1), -60_000);
     }
 
     /// The number of rules in each step, per group.
     fn steps_of(text: &str) -> Vec<Vec<usize>> {
         let groups = read(text, FileOptions::default()).unwrap().groups;
-        let of = |group| steps(&CompiledRule::of(group, ParseOptions::default()).unwrap());
+        let of = |group| steps(&CompiledRule::compile_group(group, ParseOptions::default()).unwrap());
         groups.iter().map(|group| of(group).into_iter().map(|step| step.len()).collect()).collect()
     }
 

@@ -11,7 +11,7 @@ use crate::model::time::format_duration_ms;
 
 /// A serialisable rule group. Unset fields are omitted.
 #[derive(Debug, Serialize)]
-pub struct WrittenGroup<'a> {
+pub struct SerializedGroup<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     interval: Option<String>,
@@ -25,11 +25,11 @@ pub struct WrittenGroup<'a> {
     align_evaluation_time_on_interval: bool,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     source_tenants: &'a [String],
-    rules: Vec<WrittenRule<'a>>,
+    rules: Vec<SerializedRule<'a>>,
 }
 
 #[derive(Debug, Serialize)]
-struct WrittenRule<'a> {
+struct SerializedRule<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     record: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -50,7 +50,7 @@ fn is_zero(n: &i64) -> bool {
     *n == 0
 }
 
-impl<'a> From<&'a Group> for WrittenGroup<'a> {
+impl<'a> From<&'a Group> for SerializedGroup<'a> {
     fn from(group: &'a Group) -> Self {
         Self {
             name: &group.name,
@@ -60,12 +60,12 @@ impl<'a> From<&'a Group> for WrittenGroup<'a> {
             labels: &group.labels,
             align_evaluation_time_on_interval: group.is_aligned,
             source_tenants: &group.source_tenants,
-            rules: group.rules.iter().map(WrittenRule::from).collect(),
+            rules: group.rules.iter().map(SerializedRule::from).collect(),
         }
     }
 }
 
-impl<'a> From<&'a Rule> for WrittenRule<'a> {
+impl<'a> From<&'a Rule> for SerializedRule<'a> {
     fn from(rule: &'a Rule) -> Self {
         let duration = |ms: i64| (ms > 0).then(|| format_duration_ms(ms));
         let (record, alert) = match &rule.kind {
@@ -93,13 +93,13 @@ mod tests {
     #[test]
     fn public_groups_are_read_as_they_were_written() {
         let Some(dir) = shared() else { return };
-        let (options, mut count) = (FileOptions { knows_mimir: true, ..FileOptions::default() }, 0);
+        let (options, mut count) = (FileOptions { allows_mimir_fields: true, ..FileOptions::default() }, 0);
         for entry in std::fs::read_dir(dir.join("rules/testdata/mixins")).unwrap() {
             let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
             for group in read(&text, options).unwrap().groups {
                 for text in [
-                    serde_saphyr::to_string(&WrittenGroup::from(&group)).unwrap(),
-                    serde_json::to_string(&WrittenGroup::from(&group)).unwrap(),
+                    serde_saphyr::to_string(&SerializedGroup::from(&group)).unwrap(),
+                    serde_json::to_string(&SerializedGroup::from(&group)).unwrap(),
                 ] {
                     assert_eq!(read_group(&text, options).as_ref(), Ok(&group), "{text}");
                 }

@@ -38,8 +38,8 @@ use object_store::{
 
 use super::error::Error;
 use super::layout;
-use super::mounted::Mounted;
-use super::timely::Timely;
+use super::mounted::MountedStore;
+use super::timely::FailFastStore;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
@@ -75,7 +75,7 @@ impl fmt::Display for ConditionalPut {
 pub struct Bucket {
     store: Arc<dyn ObjectStore>,
     /// `store` with a short idle timeout on reads, for queries.
-    timely: Arc<dyn ObjectStore>,
+    fail_fast: Arc<dyn ObjectStore>,
     url: Arc<str>,
 }
 
@@ -85,12 +85,13 @@ impl Bucket {
     /// Credentials come from the usual environment variables (`AWS_*`, `GOOGLE_*`, `AZURE_*`). No request is made: see
     /// [`Bucket::probe`].
     pub fn open(url: &str) -> Result<Self, Error> {
-        let wrong = |reason: String| Error::Url { url: url.to_owned(), reason };
-        let (scheme, rest) = url
-            .split_once("://")
-            .ok_or_else(|| wrong("no scheme, expected for example s3://bucket/prefix or file:///directory".into()))?;
+        let invalid_url = |reason: String| Error::Url { url: url.to_owned(), reason };
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| {
+            invalid_url("no scheme, expected for example s3://bucket/prefix or file:///directory".into())
+        })?;
         if scheme == "file" {
-            let dir = percent_encoding::percent_decode_str(rest).decode_utf8().map_err(|e| wrong(e.to_string()))?;
+            let dir =
+                percent_encoding::percent_decode_str(rest).decode_utf8().map_err(|e| invalid_url(e.to_string()))?;
             return Self::open_dir(FsPath::new(&*dir));
         }
         if scheme == "memory" {
@@ -98,16 +99,16 @@ impl Bucket {
         }
         let (name, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if name.is_empty() {
-            return Err(wrong("no bucket name".into()));
+            return Err(invalid_url("no bucket name".into()));
         }
-        let prefix = Path::parse(prefix).map_err(|e| wrong(e.to_string()))?;
+        let prefix = Path::parse(prefix).map_err(|e| invalid_url(e.to_string()))?;
         let store = match scheme {
             "s3" | "s3a" => s3(name),
             "gs" => gs(name),
             "az" | "azure" => az(name),
-            other => return Err(wrong(format!("unknown scheme {other:?}, expected file, s3, gs, az or memory"))),
+            other => return Err(invalid_url(format!("unknown scheme {other:?}, expected file, s3, gs, az or memory"))),
         };
-        let store = store.map_err(|e| wrong(e.to_string()))?;
+        let store = store.map_err(|e| invalid_url(e.to_string()))?;
         let store: Arc<dyn ObjectStore> =
             if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };
         Ok(Self::over(store, url))
@@ -115,29 +116,29 @@ impl Bucket {
 
     /// Opens a local directory, creating it if needed.
     pub fn open_dir(dir: &FsPath) -> Result<Self, Error> {
-        let wrong = |reason: String| Error::Url { url: format!("file://{}", dir.display()), reason };
+        let invalid_url = |reason: String| Error::Url { url: format!("file://{}", dir.display()), reason };
         if dir.as_os_str().is_empty() {
-            return Err(wrong("no directory".into()));
+            return Err(invalid_url("no directory".into()));
         }
-        std::fs::create_dir_all(dir).map_err(|e| wrong(e.to_string()))?;
-        let store = LocalFileSystem::new_with_prefix(dir).map_err(|e| wrong(e.to_string()))?.with_fsync(true);
-        Ok(Self::over(Arc::new(Mounted::new(store, dir)), &format!("file://{}", dir.display())))
+        std::fs::create_dir_all(dir).map_err(|e| invalid_url(e.to_string()))?;
+        let store = LocalFileSystem::new_with_prefix(dir).map_err(|e| invalid_url(e.to_string()))?.with_fsync(true);
+        Ok(Self::over(Arc::new(MountedStore::new(store, dir)), &format!("file://{}", dir.display())))
     }
 
     /// Wraps any object store. `url` appears in messages, and a `file://` URL marks the store as a directory.
     pub fn over(store: Arc<dyn ObjectStore>, url: &str) -> Self {
         let url: Arc<str> = url.into();
         // Directory reads get no idle timeout: they block in the kernel, and return files rather than streams.
-        let timely: Arc<dyn ObjectStore> = match url.starts_with("file://") {
+        let fail_fast: Arc<dyn ObjectStore> = match url.starts_with("file://") {
             true => Arc::clone(&store),
-            false => Arc::new(Timely::over(Arc::clone(&store), Arc::clone(&url))),
+            false => Arc::new(FailFastStore::over(Arc::clone(&store), Arc::clone(&url))),
         };
-        Self { store, timely, url }
+        Self { store, fail_fast, url }
     }
 
     /// Returns a handle for queries: a stalled read fails quickly, with an error that names the bucket.
-    pub fn timely(&self) -> Self {
-        Self { store: Arc::clone(&self.timely), ..self.clone() }
+    pub fn fail_fast(&self) -> Self {
+        Self { store: Arc::clone(&self.fail_fast), ..self.clone() }
     }
 
     /// The URL that the bucket was opened with; contains no credentials.
@@ -181,8 +182,8 @@ impl Bucket {
     /// Writes an object only if it does not exist. Not every store enforces this; see [`ConditionalPut`].
     pub async fn create(&self, key: &Path, bytes: Bytes) -> Result<(), object_store::Error> {
         let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-        let answer = self.store.put_opts(key, PutPayload::from_bytes(bytes), options).await;
-        answer.map(drop).map_err(|e| match e {
+        let result = self.store.put_opts(key, PutPayload::from_bytes(bytes), options).await;
+        result.map(drop).map_err(|e| match e {
             // Stores that do not support the conditional header respond with 501.
             object_store::Error::Generic { .. } if e.to_string().contains("501 Not Implemented") => {
                 let operation = "create only if absent".into();
@@ -217,8 +218,9 @@ impl Bucket {
                 Ok(object) if object.location == *key => return denied,
                 Ok(_) => {}
                 Err(_) => {
-                    let why = format!("{denied}. If it is missing, allow the node to list the bucket (s3:ListBucket)");
-                    return object_store::Error::PermissionDenied { path, source: why.into() };
+                    let reason =
+                        format!("{denied}. If it is missing, allow the node to list the bucket (s3:ListBucket)");
+                    return object_store::Error::PermissionDenied { path, source: reason.into() };
                 }
             }
         }
@@ -274,10 +276,10 @@ impl Bucket {
 
     /// Writes, reads, conditionally creates, lists and deletes a small object at `_metrolith/probe/<node>`, so that
     /// problems appear at start-up instead of at the first flush. Returns the store's support for conditional puts.
-    pub async fn probe(&self, who: &str) -> Result<ConditionalPut, Error> {
-        let key = Path::from(layout::PROBE).join(who);
+    pub async fn probe(&self, node: &str) -> Result<ConditionalPut, Error> {
+        let key = Path::from(layout::PROBE).join(node);
         let step = |step: &'static str, e: Error| Error::Probe { url: self.url.to_string(), step, source: Box::new(e) };
-        let (first, second) = (Bytes::from(format!("{who} 1")), Bytes::from(format!("{who} 2")));
+        let (first, second) = (Bytes::from(format!("{node} 1")), Bytes::from(format!("{node} 2")));
         self.put(&key, first.clone()).await.map_err(|e| step("written", e))?;
         let found = self.get(&key).await.map_err(|e| step("read", e))?;
         if found != first {
@@ -310,7 +312,7 @@ impl Bucket {
 }
 
 /// Retries a request for at most 30 s. Callers that can wait longer retry the entire operation.
-fn retry() -> RetryConfig {
+fn retry_config() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {
             init_backoff: Duration::from_millis(100),
@@ -330,28 +332,28 @@ fn timeout(variable: &str) -> String {
 fn s3(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
     let builder = AmazonS3Builder::from_env().with_config(key, timeout("AWS_TIMEOUT"));
-    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry()).build()?))
+    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
 }
 
 fn gs(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     let key = GoogleConfigKey::Client(ClientConfigKey::Timeout);
     let builder = GoogleCloudStorageBuilder::from_env().with_config(key, timeout("GOOGLE_TIMEOUT"));
-    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry()).build()?))
+    Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
 }
 
 fn az(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
     let key = AzureConfigKey::Client(ClientConfigKey::Timeout);
     let builder = MicrosoftAzureBuilder::from_env().with_config(key, timeout("AZURE_TIMEOUT"));
-    Ok(Arc::new(builder.with_container_name(name).with_retry(retry()).build()?))
+    Ok(Arc::new(builder.with_container_name(name).with_retry(retry_config()).build()?))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::faulty::{Fault, Faulty, Op};
+    use crate::store::faulty::{Fault, FaultyStore, Op};
 
     #[tokio::test]
-    async fn probes_tell_what_a_directory_and_memory_do() {
+    async fn probe_detects_conditional_puts_in_directory_and_memory() {
         let dir = tempfile::tempdir().unwrap();
         for url in [format!("file://{}/new/bucket", dir.path().display()), "memory://".to_owned()] {
             let bucket = Bucket::open(&url).unwrap();
@@ -361,24 +363,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stores_that_know_no_conditions_or_hide_what_is_missing_are_good_enough() {
-        for (answer, may_list) in [(Fault::Unknown, true), (Fault::Denied, true), (Fault::Denied, false)] {
+    async fn tolerates_unsupported_conditional_puts_and_403_for_missing_objects() {
+        for (fault, may_list) in [(Fault::NotImplemented, true), (Fault::Denied, true), (Fault::Denied, false)] {
             let plan = move |op: Op, _: &Path| match op {
-                Op::Create if answer == Fault::Unknown => answer,
-                Op::Get if answer == Fault::Denied => answer,
-                Op::List if !may_list => Fault::Before,
+                Op::Create if fault == Fault::NotImplemented => fault,
+                Op::Get if fault == Fault::Denied => fault,
+                Op::List if !may_list => Fault::Reject,
                 _ => Fault::None,
             };
-            let bucket = Faulty::over(Arc::new(InMemory::new()), plan);
-            let (there, missing) = (Path::from("a%/b"), Path::from("a%/c"));
-            bucket.put(&there, Bytes::from_static(b"x")).await.unwrap();
+            let bucket = FaultyStore::over(Arc::new(InMemory::new()), plan);
+            let (existing, missing) = (Path::from("a%/b"), Path::from("a%/c"));
+            bucket.put(&existing, Bytes::from_static(b"x")).await.unwrap();
             let found = bucket.get_if_exists(&missing).await;
             match may_list {
                 true => assert!(found.unwrap().is_none() && !bucket.exists(&missing).await.unwrap()),
                 false => assert!(found.unwrap_err().to_string().contains("allow the node to list the bucket")),
             }
-            if answer == Fault::Denied {
-                let found = bucket.get_if_exists(&there).await;
+            if fault == Fault::Denied {
+                let found = bucket.get_if_exists(&existing).await;
                 assert!(found.is_err(), "an unreadable object must not appear missing: {found:?}");
             } else {
                 assert_eq!(bucket.probe("n").await.unwrap(), ConditionalPut::Unsupported);
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_objects_come_back_whole() {
+    async fn large_objects_round_trip() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = Bucket::open_dir(dir.path()).unwrap();
         let bytes = Bytes::from((0..MULTIPART_BYTES + 12_345).map(|i| (i / 7) as u8).collect::<Vec<_>>());
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_urls_it_cannot_serve() {
+    fn rejects_invalid_urls() {
         for (url, word) in [
             ("bucket", "no scheme"),
             ("ftp://x/y", "unknown scheme"),
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_that_cannot_be_written_is_named_at_start() {
+    async fn probe_error_names_unwritable_directory() {
         // Put a file where the probe needs a directory. Unlike a missing permission, this also fails for root.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("_metrolith"), b"in the way").unwrap();

@@ -46,11 +46,11 @@ use super::error::Error;
 use super::metrics::Metrics;
 
 /// The unit of caching.
-pub const PIECE_BYTES: u64 = crate::block::PART_BYTES;
+pub const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
 /// Maximum parts per request (4 MiB).
-const PIECES_PER_FETCH: u64 = 64;
+const MAX_PARTS_PER_FETCH: u64 = 64;
 /// Largest gap, in parts, that is fetched to avoid a separate request.
-const GAP_PIECES: u64 = 4;
+const MAX_GAP_PARTS: u64 = 4;
 /// Size of each of the two disk write buffers, in bytes. Both stay in memory.
 const DISK_BUFFER: usize = 4 << 20;
 /// Memory overhead per entry, in bytes.
@@ -67,22 +67,22 @@ pub struct CacheConfig {
 
 /// Identifies a part by the 128-bit hash of namespace and object key, and by its index in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct PieceKey {
+struct CachePartKey {
     file: u128,
-    piece: u64,
+    part: u64,
 }
 
-impl Code for PieceKey {
+impl Code for CachePartKey {
     fn encode(&self, writer: &mut impl std::io::Write) -> foyer::Result<()> {
         writer.write_all(&self.file.to_le_bytes()).map_err(foyer::Error::io_error)?;
-        writer.write_all(&self.piece.to_le_bytes()).map_err(foyer::Error::io_error)
+        writer.write_all(&self.part.to_le_bytes()).map_err(foyer::Error::io_error)
     }
 
     fn decode(reader: &mut impl std::io::Read) -> foyer::Result<Self> {
-        let (mut file, mut piece) = ([0; 16], [0; 8]);
+        let (mut file, mut part) = ([0; 16], [0; 8]);
         reader.read_exact(&mut file).map_err(foyer::Error::io_error)?;
-        reader.read_exact(&mut piece).map_err(foyer::Error::io_error)?;
-        Ok(Self { file: u128::from_le_bytes(file), piece: u64::from_le_bytes(piece) })
+        reader.read_exact(&mut part).map_err(foyer::Error::io_error)?;
+        Ok(Self { file: u128::from_le_bytes(file), part: u64::from_le_bytes(part) })
     }
 
     fn estimated_size(&self) -> usize {
@@ -91,31 +91,31 @@ impl Code for PieceKey {
 }
 
 /// The parts returned by one request, in order. The last part of a file may be short.
-type Pieces = Arc<Vec<Bytes>>;
-type Fetching = BoxFuture<'static, Result<Pieces, Arc<object_store::Error>>>;
+type FetchedParts = Arc<Vec<Bytes>>;
+type FetchFuture = BoxFuture<'static, Result<FetchedParts, Arc<object_store::Error>>>;
 
-struct Inner {
+struct CachedStoreInner {
     store: Arc<dyn ObjectStore>,
-    cache: HybridCache<PieceKey, Bytes>,
+    cache: HybridCache<CachePartKey, Bytes>,
     namespace: String,
     metrics: Metrics,
     /// Maps each part being fetched to its request and the index of that request's first part.
-    inflight: Mutex<HashMap<PieceKey, (WeakShared<Fetching>, u64)>>,
+    inflight: Mutex<HashMap<CachePartKey, (WeakShared<FetchFuture>, u64)>>,
 }
 
 /// An object store that caches range reads; cheap to clone.
 #[derive(Clone)]
 pub struct CachedStore {
-    inner: Arc<Inner>,
+    inner: Arc<CachedStoreInner>,
 }
 
 /// Removes a request from `inflight` when it completes or all its readers drop it.
-struct Landing {
-    inner: Arc<Inner>,
-    keys: Vec<PieceKey>,
+struct InflightFetchGuard {
+    inner: Arc<CachedStoreInner>,
+    keys: Vec<CachePartKey>,
 }
 
-impl Drop for Landing {
+impl Drop for InflightFetchGuard {
     fn drop(&mut self) {
         let mut inflight = self.inner.inflight.lock();
         for key in &self.keys {
@@ -133,7 +133,7 @@ impl CachedStore {
             .with_name("pieces")
             .with_flush_on_close(true)
             .memory(config.memory_bytes)
-            .with_weighter(|_: &PieceKey, piece: &Bytes| piece.len() + ENTRY_OVERHEAD)
+            .with_weighter(|_: &CachePartKey, part: &Bytes| part.len() + ENTRY_OVERHEAD)
             .storage();
         let builder = match &config.disk {
             None => builder,
@@ -145,7 +145,7 @@ impl CachedStore {
             }
         };
         let cache = builder.build().await.map_err(failed)?;
-        let inner = Inner { store, cache, namespace: config.namespace, metrics, inflight: Mutex::default() };
+        let inner = CachedStoreInner { store, cache, namespace: config.namespace, metrics, inflight: Mutex::default() };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -162,114 +162,114 @@ impl CachedStore {
     }
 
     async fn read(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        let mut wanted = BTreeSet::new();
+        let mut requested = BTreeSet::new();
         for range in ranges.iter().filter(|range| range.start < range.end) {
-            wanted.extend(range.start / PIECE_BYTES..=(range.end - 1) / PIECE_BYTES);
+            requested.extend(range.start / CACHE_PART_BYTES..=(range.end - 1) / CACHE_PART_BYTES);
         }
         let file = xxh3_128(format!("{}\n{location}", self.inner.namespace).as_bytes());
-        let pieces = self.pieces(location, file, &wanted).await?;
-        Ok(ranges.iter().map(|range| assemble(range, &pieces)).collect())
+        let parts = self.parts(location, file, &requested).await?;
+        Ok(ranges.iter().map(|range| assemble(range, &parts)).collect())
     }
 
     /// Returns the requested parts of a file, fetching any that are not cached.
-    async fn pieces(&self, location: &Path, file: u128, wanted: &BTreeSet<u64>) -> Result<HashMap<u64, Bytes>> {
-        let look = |&piece: &u64| async move {
-            let found = self.inner.cache.get(&PieceKey { file, piece }).await.unwrap_or_else(|e| {
+    async fn parts(&self, location: &Path, file: u128, requested: &BTreeSet<u64>) -> Result<HashMap<u64, Bytes>> {
+        let lookup = |&part: &u64| async move {
+            let found = self.inner.cache.get(&CachePartKey { file, part }).await.unwrap_or_else(|e| {
                 tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
                 None
             });
-            (piece, found.map(|entry| entry.value().clone()))
+            (part, found.map(|entry| entry.value().clone()))
         };
-        let mut pieces = HashMap::with_capacity(wanted.len());
+        let mut parts = HashMap::with_capacity(requested.len());
         let mut missing = Vec::new();
-        for (piece, found) in join_all(wanted.iter().map(look)).await {
+        for (part, found) in join_all(requested.iter().map(lookup)).await {
             match found {
-                Some(bytes) => drop(pieces.insert(piece, bytes)),
-                None => missing.push(piece),
+                Some(bytes) => drop(parts.insert(part, bytes)),
+                None => missing.push(part),
             }
         }
         // A short part marks the end of the file, so later parts do not exist.
-        if let Some(last) = pieces.iter().filter(|(_, b)| (b.len() as u64) < PIECE_BYTES).map(|(&n, _)| n).min() {
-            missing.retain(|&piece| piece < last);
+        if let Some(last) = parts.iter().filter(|(_, b)| (b.len() as u64) < CACHE_PART_BYTES).map(|(&n, _)| n).min() {
+            missing.retain(|&part| part < last);
         }
-        self.inner.metrics.cache_hits.inc_by(pieces.len() as u64);
+        self.inner.metrics.cache_hits.inc_by(parts.len() as u64);
         self.inner.metrics.cache_misses.inc_by(missing.len() as u64);
-        self.count(|s| &s.cache_hits, pieces.len());
+        self.count(|s| &s.cache_hits, parts.len());
         self.count(|s| &s.cache_misses, missing.len());
         if !missing.is_empty() {
             let fetches = self.fetches(location, file, &missing);
-            let waits = fetches.into_iter().map(|(piece, first, fetch)| async move { (piece, first, fetch.await) });
-            for (piece, first, fetched) in join_all(waits).await {
+            let waits = fetches.into_iter().map(|(part, first, fetch)| async move { (part, first, fetch.await) });
+            for (part, first, fetched) in join_all(waits).await {
                 let fetched = fetched.map_err(|e| shared_error(location, e))?;
-                pieces.insert(piece, fetched.get((piece - first) as usize).cloned().unwrap_or_default());
+                parts.insert(part, fetched.get((part - first) as usize).cloned().unwrap_or_default());
             }
         }
-        Ok(pieces)
+        Ok(parts)
     }
 
     /// Joins or starts a fetch for each missing part. Returns `(part, first part of the fetch, fetch)` tuples.
-    fn fetches(&self, location: &Path, file: u128, missing: &[u64]) -> Vec<(u64, u64, Shared<Fetching>)> {
-        let key = |piece| PieceKey { file, piece };
+    fn fetches(&self, location: &Path, file: u128, missing: &[u64]) -> Vec<(u64, u64, Shared<FetchFuture>)> {
+        let key = |part| CachePartKey { file, part };
         let mut fetches = Vec::with_capacity(missing.len());
         let mut inflight = self.inner.inflight.lock();
         let mut unclaimed = Vec::with_capacity(missing.len());
-        for &piece in missing {
-            match inflight.get(&key(piece)).and_then(|(fetch, first)| Some((fetch.upgrade()?, *first))) {
-                Some((fetch, first)) => fetches.push((piece, first, fetch)),
-                None => unclaimed.push(piece),
+        for &part in missing {
+            match inflight.get(&key(part)).and_then(|(fetch, first)| Some((fetch.upgrade()?, *first))) {
+                Some((fetch, first)) => fetches.push((part, first, fetch)),
+                None => unclaimed.push(part),
             }
         }
         self.inner.metrics.cache_shared.inc_by(fetches.len() as u64);
-        let near = |a: &u64, b: &u64| b - a <= 1 + GAP_PIECES;
+        let near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
         for run in unclaimed.chunk_by(near) {
             let mut rest = run;
             while let Some(&first) = rest.first() {
-                let (request, later) = rest.split_at(rest.partition_point(|piece| piece - first < PIECES_PER_FETCH));
+                let (request, later) = rest.split_at(rest.partition_point(|part| part - first < MAX_PARTS_PER_FETCH));
                 rest = later;
-                let keys: Vec<_> = request.iter().map(|&piece| key(piece)).collect();
+                let keys: Vec<_> = request.iter().map(|&part| key(part)).collect();
                 let last = request[request.len() - 1];
                 let fetch = self.fetch(location.clone(), file, first..last + 1, keys.clone()).shared();
                 if let Some(weak) = fetch.downgrade() {
                     inflight.extend(keys.into_iter().map(|key| (key, (weak.clone(), first))));
                 }
-                fetches.extend(request.iter().map(|&piece| (piece, first, fetch.clone())));
+                fetches.extend(request.iter().map(|&part| (part, first, fetch.clone())));
             }
         }
         fetches
     }
 
     /// Fetches consecutive parts in one request. They are cached before the request is removed from `inflight`.
-    fn fetch(&self, location: Path, file: u128, pieces: Range<u64>, keys: Vec<PieceKey>) -> Fetching {
+    fn fetch(&self, location: Path, file: u128, parts: Range<u64>, keys: Vec<CachePartKey>) -> FetchFuture {
         let (inner, stats) = (self.inner.clone(), counted::current());
-        let landing = Landing { inner: inner.clone(), keys };
+        let guard = InflightFetchGuard { inner: inner.clone(), keys };
         async move {
-            let _landing = landing;
+            let _guard = guard;
             inner.metrics.fetch_requests.inc();
-            let range = pieces.start * PIECE_BYTES..pieces.end * PIECE_BYTES;
+            let range = parts.start * CACHE_PART_BYTES..parts.end * CACHE_PART_BYTES;
             let bytes = inner.store.get_range(&location, range).await.map_err(|e| {
                 inner.metrics.fetch_errors.inc();
                 Arc::new(e)
             })?;
             inner.metrics.fetch_bytes.inc_by(bytes.len() as u64);
             if let Some(stats) = &stats {
-                stats.fetched(bytes.len() as u64);
+                stats.record_fetch(bytes.len() as u64);
             }
             // Copy the parts: a slice would keep the entire response alive as long as any part is cached.
-            let cut: Vec<Bytes> = bytes.chunks(PIECE_BYTES as usize).map(Bytes::copy_from_slice).collect();
-            for (piece, bytes) in pieces.zip(&cut) {
-                inner.cache.insert(PieceKey { file, piece }, bytes.clone());
+            let copies: Vec<Bytes> = bytes.chunks(CACHE_PART_BYTES as usize).map(Bytes::copy_from_slice).collect();
+            for (part, bytes) in parts.zip(&copies) {
+                inner.cache.insert(CachePartKey { file, part }, bytes.clone());
             }
-            Ok(Arc::new(cut))
+            Ok(Arc::new(copies))
         }
         .boxed()
     }
 }
 
 /// Assembles `range` from its parts, truncating it at the end of the file.
-fn assemble(range: &Range<u64>, pieces: &HashMap<u64, Bytes>) -> Bytes {
-    let part = |piece: u64| {
-        let bytes = pieces.get(&piece).cloned().unwrap_or_default();
-        let base = piece * PIECE_BYTES;
+fn assemble(range: &Range<u64>, parts: &HashMap<u64, Bytes>) -> Bytes {
+    let slice_of = |part: u64| {
+        let bytes = parts.get(&part).cloned().unwrap_or_default();
+        let base = part * CACHE_PART_BYTES;
         let start = (range.start.max(base) - base).min(bytes.len() as u64);
         let end = (range.end - base).min(bytes.len() as u64);
         bytes.slice(start as usize..end as usize)
@@ -277,12 +277,13 @@ fn assemble(range: &Range<u64>, pieces: &HashMap<u64, Bytes>) -> Bytes {
     if range.start >= range.end {
         return Bytes::new();
     }
-    let (first, last) = (range.start / PIECE_BYTES, (range.end - 1) / PIECE_BYTES);
+    let (first, last) = (range.start / CACHE_PART_BYTES, (range.end - 1) / CACHE_PART_BYTES);
     if first == last {
-        return part(first);
+        return slice_of(first);
     }
-    let mut out = BytesMut::with_capacity((range.end - range.start).min((last - first + 1) * PIECE_BYTES) as usize);
-    (first..=last).for_each(|piece| out.extend_from_slice(&part(piece)));
+    let mut out =
+        BytesMut::with_capacity((range.end - range.start).min((last - first + 1) * CACHE_PART_BYTES) as usize);
+    (first..=last).for_each(|part| out.extend_from_slice(&slice_of(part)));
     out.freeze()
 }
 
@@ -335,7 +336,7 @@ impl ObjectStore for CachedStore {
         let Some(GetRange::Bounded(range)) = options.range.clone().filter(|_| is_plain) else {
             let result = self.inner.store.get_opts(location, options).await?;
             if let Some(stats) = counted::current() {
-                stats.fetched(result.range.end.saturating_sub(result.range.start));
+                stats.record_fetch(result.range.end.saturating_sub(result.range.start));
             }
             return Ok(result);
         };

@@ -13,14 +13,14 @@ use super::layout;
 use crate::env::Clock;
 
 /// Minimum skew between the two clocks that logs a warning.
-const APART_MS: u64 = 3_600_000;
+const SKEW_WARNING_MS: u64 = 3_600_000;
 
 impl Bucket {
     /// Returns the bucket's current time, in Unix milliseconds.
     async fn now_ms(&self) -> Result<i64, Error> {
         let key = Path::from(layout::CLOCK);
         self.put(&key, Bytes::from_static(b"It says what the clock of this bucket shows.\n")).await?;
-        let mut listed = self.list(&Path::from(layout::OWN), None);
+        let mut listed = self.list(&Path::from(layout::METADATA_DIR), None);
         while let Some(object) = listed.try_next().await? {
             if object.location == key {
                 return Ok(object.last_modified.timestamp_millis());
@@ -30,17 +30,17 @@ impl Bucket {
     }
 
     /// Returns the earlier of the cluster's and the bucket's time, in Unix milliseconds.
-    pub async fn agreed_ms(&self, clock: &dyn Clock) -> Result<i64, Error> {
-        let (theirs, ours) = (self.now_ms().await?, clock.now_ms());
-        if theirs.abs_diff(ours) >= APART_MS {
-            let ahead_s = (ours - theirs) / 1000;
+    pub async fn conservative_now_ms(&self, clock: &dyn Clock) -> Result<i64, Error> {
+        let (bucket_ms, cluster_ms) = (self.now_ms().await?, clock.now_ms());
+        if bucket_ms.abs_diff(cluster_ms) >= SKEW_WARNING_MS {
+            let ahead_s = (cluster_ms - bucket_ms) / 1000;
             tracing::warn!(
                 bucket = self.url(),
                 ahead_s,
                 "cluster clock differs from bucket clock; check time synchronisation"
             );
         }
-        Ok(ours.min(theirs))
+        Ok(cluster_ms.min(bucket_ms))
     }
 }
 
@@ -51,13 +51,13 @@ mod tests {
     use crate::env::clock::ManualClock;
 
     #[tokio::test]
-    async fn the_lower_clock_counts() {
+    async fn uses_the_earlier_clock() {
         let dir = tempfile::tempdir().unwrap();
         for bucket in [Bucket::open("memory://").unwrap(), Bucket::open_dir(dir.path()).unwrap()] {
             let now = SystemClock::new().now_ms();
             let (ahead, behind) = (ManualClock::at(now + 86_400_000), ManualClock::at(now - 86_400_000));
-            assert!((now - 10..now + 60_000).contains(&bucket.agreed_ms(&ahead).await.unwrap()));
-            assert_eq!(bucket.agreed_ms(&behind).await.unwrap(), now - 86_400_000);
+            assert!((now - 10..now + 60_000).contains(&bucket.conservative_now_ms(&ahead).await.unwrap()));
+            assert_eq!(bucket.conservative_now_ms(&behind).await.unwrap(), now - 86_400_000);
         }
     }
 }

@@ -45,22 +45,22 @@ impl FetchStats {
         }
     }
 
-    pub(crate) fn fetched(&self, bytes: u64) {
+    pub(crate) fn record_fetch(&self, bytes: u64) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
 tokio::task_local! {
-    static COUNTING: Arc<FetchStats>;
+    static CURRENT_STATS: Arc<FetchStats>;
 }
 
 /// Runs `future` and records its reads in `stats`.
-pub async fn counting<F: Future>(stats: Arc<FetchStats>, future: F) -> F::Output {
-    COUNTING.scope(stats, future).await
+pub async fn with_fetch_stats<F: Future>(stats: Arc<FetchStats>, future: F) -> F::Output {
+    CURRENT_STATS.scope(stats, future).await
 }
 
 /// Returns the statistics of the current task's query, if any.
 pub(crate) fn current() -> Option<Arc<FetchStats>> {
-    COUNTING.try_with(Arc::clone).ok()
+    CURRENT_STATS.try_with(Arc::clone).ok()
 }

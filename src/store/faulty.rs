@@ -39,9 +39,9 @@ pub enum Fault {
     /// The operation runs normally.
     None,
     /// The operation fails without taking effect.
-    Before,
+    Reject,
     /// A put takes effect but returns an error.
-    LostAnswer,
+    LostResponse,
     /// A create reports a conflict although nothing was written.
     FalseConflict,
     /// A create overwrites the object, as on stores that ignore the condition.
@@ -49,54 +49,54 @@ pub enum Fault {
     /// A read fails with 403 Forbidden.
     Denied,
     /// A create fails with 501 Not Implemented, as on stores without conditional puts.
-    Unknown,
+    NotImplemented,
     /// A put is acknowledged immediately but takes effect only after this delay.
-    AnsweredBefore(Duration),
+    DelayedWrite(Duration),
 }
 
-type Plan = Box<dyn FnMut(Op, &Path) -> Fault + Send>;
-type Way = Box<dyn Fn() -> Duration + Send + Sync>;
+type FaultPlan = Box<dyn FnMut(Op, &Path) -> Fault + Send>;
+type LatencyFn = Box<dyn Fn() -> Duration + Send + Sync>;
 /// Returns an object's modification time in Unix milliseconds, or `None` to keep the inner store's.
-type Written = Arc<dyn Fn(&Path) -> Option<i64> + Send + Sync>;
+type ModifiedAtFn = Arc<dyn Fn(&Path) -> Option<i64> + Send + Sync>;
 
 /// Wraps an object store and injects the faults that a plan selects.
-pub struct Faulty {
+pub struct FaultyStore {
     inner: Arc<dyn ObjectStore>,
-    plan: Arc<Mutex<Plan>>,
+    plan: Arc<Mutex<FaultPlan>>,
     /// One-way latency of a request or response.
-    way: Way,
-    written: Written,
+    latency: LatencyFn,
+    modified_at: ModifiedAtFn,
 }
 
-impl Faulty {
+impl FaultyStore {
     /// Runs `plan` before every operation on `inner`.
     pub fn over(inner: Arc<dyn ObjectStore>, plan: impl FnMut(Op, &Path) -> Fault + Send + 'static) -> Bucket {
-        Self::far_away(inner, plan, || Duration::ZERO)
+        Self::with_latency(inner, plan, || Duration::ZERO)
     }
 
     /// Like [`FaultyStore::over`], but delays requests and responses by `latency`.
-    pub fn far_away(
+    pub fn with_latency(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
-        way: impl Fn() -> Duration + Send + Sync + 'static,
+        latency: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Bucket {
-        Self::in_time(inner, plan, way, |_| None)
+        Self::with_modified_times(inner, plan, latency, |_| None)
     }
 
     /// Like [`FaultyStore::with_latency`], but listings report the modification times that `modified_at` returns.
-    pub fn in_time(
+    pub fn with_modified_times(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
-        way: impl Fn() -> Duration + Send + Sync + 'static,
-        written: impl Fn(&Path) -> Option<i64> + Send + Sync + 'static,
+        latency: impl Fn() -> Duration + Send + Sync + 'static,
+        modified_at: impl Fn(&Path) -> Option<i64> + Send + Sync + 'static,
     ) -> Bucket {
-        let plan = Arc::new(Mutex::new(Box::new(plan) as Plan));
-        let store = Self { inner, plan, way: Box::new(way), written: Arc::new(written) };
+        let plan = Arc::new(Mutex::new(Box::new(plan) as FaultPlan));
+        let store = Self { inner, plan, latency: Box::new(latency), modified_at: Arc::new(modified_at) };
         Bucket::over(Arc::new(store), "faulty://")
     }
 
-    async fn travel(&self) {
-        let time = (self.way)();
+    async fn delay(&self) {
+        let time = (self.latency)();
         if !time.is_zero() {
             tokio::time::sleep(time).await;
         }
@@ -107,34 +107,34 @@ impl Faulty {
     }
 }
 
-fn broken(what: &'static str) -> Error {
-    Error::Generic { store: "faulty", source: what.into() }
+fn injected_error(message: &'static str) -> Error {
+    Error::Generic { store: "faulty", source: message.into() }
 }
 
-impl fmt::Debug for Faulty {
+impl fmt::Debug for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Faulty({:?})", self.inner)
     }
 }
 
-impl fmt::Display for Faulty {
+impl fmt::Display for FaultyStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Faulty({})", self.inner)
     }
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for Faulty {
+impl ObjectStore for FaultyStore {
     async fn put_opts(&self, key: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
         let op = if options.mode == PutMode::Create { Op::Create } else { Op::Put };
-        self.travel().await;
-        let answer = match self.fault(op, key) {
+        self.delay().await;
+        let result = match self.fault(op, key) {
             Fault::None => self.inner.put_opts(key, payload, options).await,
-            Fault::Before | Fault::Denied => Err(broken("refused")),
-            Fault::Unknown => Err(broken("Server returned non-2xx status code: 501 Not Implemented: ")),
-            Fault::LostAnswer => {
+            Fault::Reject | Fault::Denied => Err(injected_error("refused")),
+            Fault::NotImplemented => Err(injected_error("Server returned non-2xx status code: 501 Not Implemented: ")),
+            Fault::LostResponse => {
                 self.inner.put_opts(key, payload, options).await?;
-                Err(broken("response lost"))
+                Err(injected_error("response lost"))
             }
             Fault::FalseConflict => {
                 Err(Error::AlreadyExists { path: key.to_string(), source: "false conflict".into() })
@@ -143,7 +143,7 @@ impl ObjectStore for Faulty {
                 options.mode = PutMode::Overwrite;
                 self.inner.put_opts(key, payload, options).await
             }
-            Fault::AnsweredBefore(after) => {
+            Fault::DelayedWrite(after) => {
                 let (inner, key) = (Arc::clone(&self.inner), key.clone());
                 tokio::spawn(async move {
                     tokio::time::sleep(after).await;
@@ -153,23 +153,23 @@ impl ObjectStore for Faulty {
                 Ok(PutResult { e_tag: None, version: None, extensions: Default::default() })
             }
         };
-        self.travel().await;
-        answer
+        self.delay().await;
+        result
     }
 
     async fn put_multipart_opts(&self, key: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
         match self.fault(Op::Put, key) {
             Fault::None => self.inner.put_multipart_opts(key, options).await,
-            _ => Err(broken("refused")),
+            _ => Err(injected_error("refused")),
         }
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        self.travel().await;
+        self.delay().await;
         match self.fault(Op::Get, key) {
             Fault::None => self.inner.get_opts(key, options).await,
             Fault::Denied => Err(Error::PermissionDenied { path: key.to_string(), source: "403 Forbidden".into() }),
-            _ => Err(broken("refused")),
+            _ => Err(injected_error("refused")),
         }
     }
 
@@ -177,7 +177,7 @@ impl ObjectStore for Faulty {
         let plan = Arc::clone(&self.plan);
         let planned = keys.map(move |key| {
             let key = key?;
-            if (plan.lock())(Op::Delete, &key) == Fault::None { Ok(key) } else { Err(broken("refused")) }
+            if (plan.lock())(Op::Delete, &key) == Fault::None { Ok(key) } else { Err(injected_error("refused")) }
         });
         self.inner.delete_stream(planned.boxed())
     }
@@ -185,9 +185,9 @@ impl ObjectStore for Faulty {
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
         match self.fault(Op::List, prefix.unwrap_or(&Path::default())) {
             Fault::None => {
-                let written = Arc::clone(&self.written);
+                let modified_at = Arc::clone(&self.modified_at);
                 let dated = move |mut object: ObjectMeta| {
-                    let ago = written(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
+                    let ago = modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
                     if let Some(ago) = ago.and_then(|ago| u64::try_from(ago).ok()) {
                         object.last_modified -= Duration::from_millis(ago);
                     }
@@ -195,7 +195,7 @@ impl ObjectStore for Faulty {
                 };
                 self.inner.list(prefix).map_ok(dated).boxed()
             }
-            _ => futures::stream::once(async { Err(broken("refused")) }).boxed(),
+            _ => futures::stream::once(async { Err(injected_error("refused")) }).boxed(),
         }
     }
 

@@ -29,7 +29,7 @@ use object_store::path::Path;
 use super::bucket::Bucket;
 use super::catalog::{TableSnapshot, checkpoint};
 use super::error::Error;
-use super::layout::{self, DataFile, LogFile, Origin, TableDir};
+use super::layout::{self, BlockOrigin, DataFile, LogFile, TableDir};
 use super::metrics::Metrics;
 use crate::model::Epoch;
 
@@ -37,11 +37,11 @@ use crate::model::Epoch;
 pub const GRACE: Duration = Duration::from_secs(24 * 3600);
 
 /// Failed deletions tolerated per table. After one more, the remaining files wait for the next sweep.
-const FAILURES: u32 = 10;
+const MAX_DELETE_FAILURES: u32 = 10;
 
 /// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Swept {
+pub struct SweepStats {
     /// Files that were removed.
     pub removed: u64,
     /// Orphans that cannot be deleted yet.
@@ -51,9 +51,9 @@ pub struct Swept {
 }
 
 /// A table's candidates for deletion, listed before its snapshot is taken.
-pub struct Candidates {
+pub struct SweepCandidates {
     dir: TableDir,
-    objects: Vec<(ObjectMeta, DataFile, Origin)>,
+    objects: Vec<(ObjectMeta, DataFile, BlockOrigin)>,
     checkpoints: Vec<(Path, u64)>,
     foreign: u64,
     now_ms: i64,
@@ -61,13 +61,18 @@ pub struct Candidates {
 }
 
 /// Step one: lists a table's data files and checkpoints that are older than `grace` at `now_ms`.
-pub async fn candidates(bucket: &Bucket, dir: &TableDir, now_ms: i64, grace: Duration) -> Result<Candidates, Error> {
+pub async fn candidates(
+    bucket: &Bucket,
+    dir: &TableDir,
+    now_ms: i64,
+    grace: Duration,
+) -> Result<SweepCandidates, Error> {
     let (objects, checkpoints) = (Vec::new(), Vec::new());
-    let mut found = Candidates { dir: dir.clone(), objects, checkpoints, foreign: 0, now_ms, grace };
+    let mut found = SweepCandidates { dir: dir.clone(), objects, checkpoints, foreign: 0, now_ms, grace };
     let mut listed = bucket.list(&layout::table(dir), None);
     let log = layout::log(dir);
     while let Some(object) = listed.try_next().await? {
-        let is_old = older(object.last_modified.timestamp_millis(), now_ms, grace);
+        let is_old = is_older_than(object.last_modified.timestamp_millis(), now_ms, grace);
         if object.location.prefix_matches(&log) {
             let file = layout::parse_log_name(object.location.filename().unwrap_or_default());
             if let Some(LogFile::Checkpoint(version)) = file.filter(|_| is_old) {
@@ -76,7 +81,8 @@ pub async fn candidates(bucket: &Bucket, dir: &TableDir, now_ms: i64, grace: Dur
             continue;
         }
         let file = layout::relative_to_table(dir, &object.location).and_then(|relative| DataFile::parse(&relative));
-        let Some((file, origin)) = file.and_then(|f| Origin::parse(dir.tenant(), &f.block).map(|origin| (f, origin)))
+        let Some((file, origin)) =
+            file.and_then(|f| BlockOrigin::parse(dir.tenant(), &f.block).map(|origin| (f, origin)))
         else {
             found.foreign += 1;
             continue;
@@ -101,14 +107,14 @@ pub struct DecidedFlushes<'a> {
 pub async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,
-    candidates: Candidates,
+    candidates: SweepCandidates,
     snapshot: &TableSnapshot,
     decided: DecidedFlushes<'_>,
-) -> Result<Swept, Error> {
-    let Candidates { now_ms, grace, .. } = candidates;
+) -> Result<SweepStats, Error> {
+    let SweepCandidates { now_ms, grace, .. } = candidates;
     assert!(snapshot.dir() == &candidates.dir, "BUG: swept with another table's snapshot");
-    let mut swept = Swept { foreign: candidates.foreign, ..Swept::default() };
-    let mut removal = Removal { bucket, metrics, removed: 0, failures: 0 };
+    let mut swept = SweepStats { foreign: candidates.foreign, ..SweepStats::default() };
+    let mut deleter = ObjectDeleter { bucket, metrics, removed: 0, failures: 0 };
     for (object, file, origin) in candidates.objects {
         let relative = file.relative();
         if snapshot.has_file(&relative) {
@@ -116,37 +122,38 @@ pub async fn sweep(
         }
         // An undecided commit may be retried with the same file names, so its files may become live at any moment.
         let is_decided = decided.applications.get(&origin.app).is_some_and(|last| origin.sequence <= *last);
-        let is_over = origin.epoch.is_some_and(|epoch| epoch < decided.first_epoch);
-        let is_safe = snapshot.removed_at(&relative).is_some_and(|removed| !older(removed, now_ms, grace));
-        if is_safe || !(is_decided || is_over) {
+        let is_epoch_retired = origin.epoch.is_some_and(|epoch| epoch < decided.first_epoch);
+        let in_grace_period =
+            snapshot.removed_at(&relative).is_some_and(|removed| !is_older_than(removed, now_ms, grace));
+        if in_grace_period || !(is_decided || is_epoch_retired) {
             swept.waiting += 1;
             continue;
         }
-        removal.remove(&object.location).await?;
+        deleter.remove(&object.location).await?;
     }
     if !candidates.checkpoints.is_empty() {
         // Readers start at the checkpoint named in `_last_checkpoint`. Log entries are never deleted.
-        let named = checkpoint::last_version(bucket, &candidates.dir).await?;
-        let replaced = || candidates.checkpoints.iter().filter(|(_, version)| Some(*version) < named);
+        let current = checkpoint::last_version(bucket, &candidates.dir).await?;
+        let replaced = || candidates.checkpoints.iter().filter(|(_, version)| Some(*version) < current);
         // Keep the newest superseded checkpoint: it may have just been replaced, with a reader about to open it.
         let newest = replaced().map(|(_, version)| *version).max();
         for (key, _) in replaced().filter(|(_, version)| Some(*version) < newest) {
-            removal.remove(key).await?;
+            deleter.remove(key).await?;
         }
     }
-    swept.removed = removal.removed;
+    swept.removed = deleter.removed;
     Ok(swept)
 }
 
 /// Deletes objects, tolerating some failures so that one object cannot block the rest.
-struct Removal<'a> {
+struct ObjectDeleter<'a> {
     bucket: &'a Bucket,
     metrics: &'a Metrics,
     removed: u64,
     failures: u32,
 }
 
-impl Removal<'_> {
+impl ObjectDeleter<'_> {
     async fn remove(&mut self, key: &Path) -> Result<(), Error> {
         match self.bucket.delete(key).await {
             Ok(()) => {
@@ -154,7 +161,7 @@ impl Removal<'_> {
                 self.removed += 1;
                 tracing::info!(%key, "deleted unreferenced file");
             }
-            Err(e) if self.failures < FAILURES => {
+            Err(e) if self.failures < MAX_DELETE_FAILURES => {
                 self.failures += 1;
                 tracing::warn!(%key, error = %e, "cannot delete unreferenced file");
             }
@@ -164,6 +171,6 @@ impl Removal<'_> {
     }
 }
 
-fn older(then_ms: i64, now_ms: i64, grace: Duration) -> bool {
+fn is_older_than(then_ms: i64, now_ms: i64, grace: Duration) -> bool {
     now_ms.saturating_sub(then_ms) > grace.as_millis() as i64
 }

@@ -22,7 +22,7 @@ pub const LOG: &str = "_delta_log";
 /// Directory that [`super::bucket::Bucket::probe`] writes to.
 pub const PROBE: &str = "_metrolith/probe";
 /// Directory of bucket-wide metadata.
-pub const OWN: &str = "_metrolith";
+pub const METADATA_DIR: &str = "_metrolith";
 /// Key of the object that is written to read the bucket's clock.
 pub const CLOCK: &str = "_metrolith/clock";
 /// Key of the object that holds the owning cluster's id.
@@ -35,14 +35,14 @@ pub fn tables() -> Path {
 
 /// How a table's directory name encodes `*`, the only character of tenant names that is unsafe in a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Spelling {
+pub enum DirEncoding {
     /// `*` as `%2A`, as in the first release. Tools that treat paths as URLs cannot find such a directory.
     Percent,
     /// `*` as `@`, which cannot occur in tenant names.
     At,
 }
 
-impl Spelling {
+impl DirEncoding {
     /// Returns the encoding of the table with this Delta id. Tables never move, and version 8 UUIDs imply `@`.
     pub fn of_table(id: &str) -> Self {
         match uuid::Uuid::try_parse(id).map(|id| id.get_version_num()) {
@@ -65,24 +65,24 @@ impl Spelling {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TableDir {
     tenant: TenantId,
-    spelling: Spelling,
+    encoding: DirEncoding,
 }
 
 impl TableDir {
     /// The encoding matters only if the tenant name contains `*`; otherwise it is normalised to `At`.
-    pub fn new(tenant: &TenantId, spelling: Spelling) -> Self {
-        let spelling = if has_spellings(tenant) { spelling } else { Spelling::At };
-        Self { tenant: tenant.clone(), spelling }
+    pub fn new(tenant: &TenantId, encoding: DirEncoding) -> Self {
+        let encoding = if needs_encoding(tenant) { encoding } else { DirEncoding::At };
+        Self { tenant: tenant.clone(), encoding }
     }
 
     /// Parses an immediate subdirectory of [`tables`]. Returns `None` if it is not a tenant's table.
     pub fn parse(directory: &Path) -> Option<Self> {
         let name = directory.filename()?;
-        let (name, spelling) = match name.contains('@') {
-            true => (name.replace('@', "*").into(), Spelling::At),
-            false => (percent_encoding::percent_decode_str(name).decode_utf8().ok()?, Spelling::Percent),
+        let (name, encoding) = match name.contains('@') {
+            true => (name.replace('@', "*").into(), DirEncoding::At),
+            false => (percent_encoding::percent_decode_str(name).decode_utf8().ok()?, DirEncoding::Percent),
         };
-        let dir = Self::new(&TenantId::new(&name).ok()?, spelling);
+        let dir = Self::new(&TenantId::new(&name).ok()?, encoding);
         (table(&dir) == *directory).then_some(dir)
     }
 
@@ -90,8 +90,8 @@ impl TableDir {
         &self.tenant
     }
 
-    pub fn spelling(&self) -> Spelling {
-        self.spelling
+    pub fn encoding(&self) -> DirEncoding {
+        self.encoding
     }
 }
 
@@ -102,14 +102,14 @@ impl fmt::Display for TableDir {
 }
 
 /// Whether the directory name of `tenant`'s table depends on the [`DirEncoding`].
-pub fn has_spellings(tenant: &TenantId) -> bool {
+pub fn needs_encoding(tenant: &TenantId) -> bool {
     tenant.as_str().contains('*')
 }
 
 /// Directory of a table.
 pub fn table(dir: &TableDir) -> Path {
     let name = dir.tenant.as_str();
-    let name = if dir.spelling == Spelling::At { name.replace('*', "@") } else { name.to_owned() };
+    let name = if dir.encoding == DirEncoding::At { name.replace('*', "@") } else { name.to_owned() };
     // `PathPart` escapes separators, so a name cannot lead into another tenant's table.
     Path::from_iter([PathPart::from(TABLES), PathPart::from(name)])
 }
@@ -238,7 +238,7 @@ impl FlushId {
 
     /// The transaction id of the shard's flushes in the catalog.
     pub fn app(&self) -> String {
-        app_of(self.epoch, self.shard)
+        flush_app_id(self.epoch, self.shard)
     }
 }
 
@@ -249,13 +249,13 @@ fn without_hash(block: &BlockName) -> Option<&str> {
 }
 
 /// The transaction id under which compactions of a tenant's table are committed.
-pub fn compaction_of(tenant: &TenantId) -> String {
+pub fn compaction_app_id(tenant: &TenantId) -> String {
     format!("compact-{tenant}")
 }
 
 /// The commit that adds a block to the table, parsed from the block's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
+pub struct BlockOrigin {
     /// The Delta transaction id (`txn.appId`).
     pub app: String,
     /// Sequence number of the commit under that id.
@@ -264,7 +264,7 @@ pub struct Origin {
     pub epoch: Option<Epoch>,
 }
 
-impl Origin {
+impl BlockOrigin {
     /// Parses the stored name of a [`BlockName::of_flush`], [`BlockName::of_compaction`] or [`BlockName::of_history`];
     /// `None` for other blocks.
     pub fn parse(tenant: &TenantId, block: &BlockName) -> Option<Self> {
@@ -274,11 +274,11 @@ impl Origin {
             let mut parts = compaction.rsplit('-');
             let (part, sequence) = (parts.next()?, parts.next()?);
             part.parse::<u32>().ok()?;
-            return Some(Self { app: compaction_of(tenant), sequence: sequence.parse().ok()?, epoch: None });
+            return Some(Self { app: compaction_app_id(tenant), sequence: sequence.parse().ok()?, epoch: None });
         }
         if let Some(history) = name.strip_prefix("history-") {
             let (node, (_, sequence)) = (history.split('-').next()?, history.rsplit_once('-')?);
-            let app = history_of(NodeId(node.parse().ok()?));
+            let app = history_app_id(NodeId(node.parse().ok()?));
             return Some(Self { app, sequence: sequence.parse().ok()?, epoch: None });
         }
         let flush = FlushId::parse(block)?;
@@ -287,17 +287,17 @@ impl Origin {
 }
 
 /// The transaction id under which a node commits history: `history-<node>`.
-pub fn history_of(node: NodeId) -> String {
+pub fn history_app_id(node: NodeId) -> String {
     format!("history-{node}")
 }
 
 /// The transaction id under which a shard commits its flushes: `shard-<epoch>-<n>`.
-pub fn app_of(epoch: Epoch, shard: ShardId) -> String {
+pub fn flush_app_id(epoch: Epoch, shard: ShardId) -> String {
     format!("shard-{epoch}-{shard}")
 }
 
 /// Parses the epoch and shard from a transaction id built by [`flush_app_id`].
-pub fn parse_app(app: &str) -> Option<(Epoch, ShardId)> {
+pub fn parse_flush_app_id(app: &str) -> Option<(Epoch, ShardId)> {
     let (epoch, shard) = app.strip_prefix("shard-")?.split_once('-')?;
     Some((Epoch(epoch.parse().ok()?), ShardId(shard.parse().ok()?)))
 }
@@ -320,7 +320,7 @@ mod tests {
 
     fn dir() -> impl Strategy<Value = TableDir> {
         let tenant = "[A-Za-z0-9!_.*'()-]{1,12}".prop_filter_map("reserved", |name| TenantId::new(&name).ok());
-        (tenant, prop_oneof![Just(Spelling::Percent), Just(Spelling::At)]).prop_map(|(t, s)| TableDir::new(&t, s))
+        (tenant, prop_oneof![Just(DirEncoding::Percent), Just(DirEncoding::At)]).prop_map(|(t, s)| TableDir::new(&t, s))
     }
 
     proptest! {
@@ -347,23 +347,23 @@ mod tests {
             prop_assert_eq!(DataFile::parse(&relative), Some(file));
             let flush = FlushId::parse(&block).unwrap();
             prop_assert_eq!((flush.epoch, flush.shard, flush.window_start, flush.sequence), (Epoch(epoch), ShardId(shard), window, sequence));
-            prop_assert_eq!(parse_app(&flush.app()), Some((Epoch(epoch), ShardId(shard))));
+            prop_assert_eq!(parse_flush_app_id(&flush.app()), Some((Epoch(epoch), ShardId(shard))));
         }
 
         #[test]
         fn the_commit_of_each_block_is_known_from_its_name(
             dir in dir(), node in any::<u64>(), start in any::<i64>(), sequence in any::<u64>(),
         ) {
-            let origin = |block: BlockName| Origin::parse(dir.tenant(), &block.stored(7));
-            let by = |app: String| Some(Origin { app, sequence, epoch: None });
-            prop_assert_eq!(origin(BlockName::of_history(NodeId(node), sequence, start)), by(history_of(NodeId(node))));
-            prop_assert_eq!(origin(BlockName::of_compaction(start, sequence, 3)), by(compaction_of(dir.tenant())));
+            let origin = |block: BlockName| BlockOrigin::parse(dir.tenant(), &block.stored(7));
+            let by = |app: String| Some(BlockOrigin { app, sequence, epoch: None });
+            prop_assert_eq!(origin(BlockName::of_history(NodeId(node), sequence, start)), by(history_app_id(NodeId(node))));
+            prop_assert_eq!(origin(BlockName::of_compaction(start, sequence, 3)), by(compaction_app_id(dir.tenant())));
         }
     }
 
     #[test]
     fn keys_are_pinned() {
-        let dir = TableDir::new(&TenantId::new("team-1").unwrap(), Spelling::Percent);
+        let dir = TableDir::new(&TenantId::new("team-1").unwrap(), DirEncoding::Percent);
         let block = BlockName::of_flush(Epoch(1), ShardId(7), 1_700_006_400_000, 12).stored(0xabc);
         let file = DataFile::new("raw", "samples", 1_700_006_400_000, block);
         assert_eq!(
@@ -372,10 +372,10 @@ mod tests {
         );
         assert_eq!(log_entry(&dir, 7).as_ref(), "tables/team-1/_delta_log/00000000000000000007.json");
         let star = TenantId::new("team*").unwrap();
-        let spelled = |spelling| TableDir::new(&star, spelling).to_string();
-        assert_eq!([spelled(Spelling::Percent), spelled(Spelling::At)], ["tables/team%2A", "tables/team@"]);
-        for spelling in [Spelling::Percent, Spelling::At] {
-            assert_eq!(Spelling::of_table(&spelling.table_id([0xff; 16])), spelling);
+        let encoded = |encoding| TableDir::new(&star, encoding).to_string();
+        assert_eq!([encoded(DirEncoding::Percent), encoded(DirEncoding::At)], ["tables/team%2A", "tables/team@"]);
+        for encoding in [DirEncoding::Percent, DirEncoding::At] {
+            assert_eq!(DirEncoding::of_table(&encoding.table_id([0xff; 16])), encoding);
         }
         assert_eq!(parse_log_name("00000000000000000007.json"), Some(LogFile::Entry(7)));
         assert_eq!(parse_log_name("00000000000000000050.checkpoint.parquet"), Some(LogFile::Checkpoint(50)));

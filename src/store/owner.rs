@@ -27,16 +27,16 @@ impl Bucket {
             return Ok(owner);
         }
         let (key, id) = (Path::from(layout::OWNER), Bytes::from(format!("{cluster}\n")));
-        let answer = match self.create(&key, id.clone()).await {
+        let result = match self.create(&key, id.clone()).await {
             Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
                 self.put(&key, id).await
             }
-            answer => answer.map_err(|e| Error::bucket("create", &key, e)),
+            result => result.map_err(|e| Error::bucket("create", &key, e)),
         };
         // Read back regardless of the result: two claims may race, and a response may be lost.
         match self.owner().await? {
             Some(owner) => Ok(owner),
-            None => Err(answer.err().unwrap_or_else(|| Error::corrupt(&key, "missing right after being written"))),
+            None => Err(result.err().unwrap_or_else(|| Error::corrupt(&key, "missing right after being written"))),
         }
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_bucket_is_that_of_the_first_cluster_until_somebody_removes_its_id() {
+    async fn first_cluster_owns_the_bucket_until_its_id_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         for bucket in [Bucket::open("memory://").unwrap(), Bucket::open_dir(dir.path()).unwrap()] {
             assert_eq!(bucket.owner().await.unwrap(), None);

@@ -13,50 +13,50 @@ use super::layout;
 #[derive(Debug, Default)]
 pub struct Removed {
     /// Number of staging files deleted.
-    pub pieces: u64,
+    pub files: u64,
     /// The last path that could not be inspected or deleted, with its error.
     pub failure: Option<(PathBuf, io::Error)>,
 }
 
 /// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
 pub fn remove(bucket: &Path, before_ms: i64) -> Removed {
-    let (mut removed, mut left) = (Removed::default(), vec![bucket.join(layout::TABLES)]);
-    while let Some(dir) = left.pop() {
+    let (mut removed, mut pending) = (Removed::default(), vec![bucket.join(layout::TABLES)]);
+    while let Some(dir) = pending.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         // Ignore `NotFound`: files may be deleted concurrently.
-        let mut note = |path: PathBuf, e: io::Error| {
+        let mut record_failure = |path: PathBuf, e: io::Error| {
             if e.kind() != io::ErrorKind::NotFound {
                 removed.failure = Some((path, e));
             }
         };
-        let entries = entries.map_err(|e| note(dir, e)).unwrap_or_default();
+        let entries = entries.map_err(|e| record_failure(dir, e)).unwrap_or_default();
         for entry in entries {
             match visit(&entry, before_ms) {
-                Ok(Found::Directory) => left.push(entry.path()),
-                Ok(Found::Removed) => removed.pieces += 1,
-                Ok(Found::Other) => {}
-                Err(e) => note(entry.path(), e),
+                Ok(VisitedEntry::Directory) => pending.push(entry.path()),
+                Ok(VisitedEntry::Removed) => removed.files += 1,
+                Ok(VisitedEntry::Other) => {}
+                Err(e) => record_failure(entry.path(), e),
             }
         }
     }
     removed
 }
 
-enum Found {
+enum VisitedEntry {
     Directory,
     Removed,
     Other,
 }
 
-fn visit(entry: &DirEntry, before_ms: i64) -> io::Result<Found> {
+fn visit(entry: &DirEntry, before_ms: i64) -> io::Result<VisitedEntry> {
     if entry.file_type()?.is_dir() {
-        return Ok(Found::Directory);
+        return Ok(VisitedEntry::Directory);
     }
     if !is_staged(&entry.path()) || modified_ms(entry)? >= before_ms {
-        return Ok(Found::Other);
+        return Ok(VisitedEntry::Other);
     }
     std::fs::remove_file(entry.path())?;
-    Ok(Found::Removed)
+    Ok(VisitedEntry::Removed)
 }
 
 fn is_staged(path: &Path) -> bool {
@@ -78,7 +78,7 @@ mod tests {
     use crate::store::Bucket;
 
     #[tokio::test]
-    async fn pieces_of_an_upload_that_was_killed_go_and_objects_stay() {
+    async fn removes_old_staging_files_and_keeps_objects() {
         let dir = tempfile::tempdir().unwrap();
         let bucket = Bucket::open_dir(dir.path()).unwrap();
         let key = path::Path::from("tables/a/block.parquet");
@@ -86,13 +86,13 @@ mod tests {
         let mut killed = bucket.store().put_multipart(&key).await.unwrap();
         killed.put_part("half".into()).await.unwrap();
         std::mem::forget(killed);
-        let piece = dir.path().join("tables/a/block.parquet#1");
-        assert!(piece.exists(), "object_store changed its staging path");
+        let staging_file = dir.path().join("tables/a/block.parquet#1");
+        assert!(staging_file.exists(), "object_store changed its staging path");
 
         let now = SystemClock::new().now_ms();
-        assert_eq!(remove(dir.path(), now - 60_000).pieces, 0, "the upload may still be running");
-        assert_eq!(remove(dir.path(), now + 60_000).pieces, 1);
-        assert!(!piece.exists());
+        assert_eq!(remove(dir.path(), now - 60_000).files, 0, "the upload may still be running");
+        assert_eq!(remove(dir.path(), now + 60_000).files, 1);
+        assert!(!staging_file.exists());
         assert_eq!(bucket.get(&key).await.unwrap(), "whole");
     }
 }

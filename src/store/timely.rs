@@ -24,80 +24,83 @@ use tokio::time::{Instant, timeout};
 use crate::error::root_cause;
 
 /// Maximum time that a read may receive no data.
-const PATIENCE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long new reads fail immediately after a timeout.
-const PAUSE: Duration = Duration::from_secs(2);
+const COOLDOWN: Duration = Duration::from_secs(2);
 
 /// The bucket is temporarily unreadable.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("bucket {url} cannot be read now: {reason}")]
-pub struct Away {
+pub struct BucketUnavailable {
     url: Arc<str>,
     reason: String,
 }
 
-impl Away {
+impl BucketUnavailable {
     /// Finds this error in the source chain of `e`.
-    pub fn behind<'e>(e: &'e (dyn std::error::Error + 'static)) -> Option<&'e Self> {
+    pub fn find_in<'e>(e: &'e (dyn std::error::Error + 'static)) -> Option<&'e Self> {
         std::iter::successors(Some(e), |e| e.source()).find_map(|e| e.downcast_ref())
     }
 }
 
 /// Wraps an object store with an idle timeout and a circuit breaker for reads.
 #[derive(Debug)]
-pub(super) struct Timely {
+pub(super) struct FailFastStore {
     inner: Arc<dyn ObjectStore>,
     url: Arc<str>,
-    silence: Arc<Silence>,
+    breaker: Arc<CircuitBreaker>,
 }
 
 /// Holds the time of the bucket's last response, and the time until which reads fail immediately.
 #[derive(Debug, Default)]
-struct Silence(Mutex<(Option<Instant>, Option<Instant>)>);
+struct CircuitBreaker(Mutex<(Option<Instant>, Option<Instant>)>);
 
-impl Silence {
-    fn is_away(&self) -> bool {
+impl CircuitBreaker {
+    fn is_open(&self) -> bool {
         self.0.lock().1.is_some_and(|until| Instant::now() < until)
     }
 
-    fn answered(&self) {
+    fn record_response(&self) {
         *self.0.lock() = (Some(Instant::now()), None);
     }
 
     /// Records the timeout of a read that started waiting at `began`.
-    fn gave_up(&self, began: Instant) {
-        let mut silence = self.0.lock();
+    fn record_timeout(&self, began: Instant) {
+        let mut breaker = self.0.lock();
         // If other reads succeeded meanwhile, one slow read does not indicate an outage.
-        if silence.0.is_none_or(|last| last < began) {
-            silence.1 = Some(Instant::now() + PAUSE);
+        if breaker.0.is_none_or(|last| last < began) {
+            breaker.1 = Some(Instant::now() + COOLDOWN);
         }
     }
 }
 
-impl Timely {
+impl FailFastStore {
     pub(super) fn over(inner: Arc<dyn ObjectStore>, url: Arc<str>) -> Self {
-        Self { inner, url, silence: Arc::default() }
+        Self { inner, url, breaker: Arc::default() }
     }
 }
 
-fn away(url: &Arc<str>, reason: String) -> object_store::Error {
-    object_store::Error::Generic { store: "bucket", source: Box::new(Away { url: Arc::clone(url), reason }) }
+fn unavailable(url: &Arc<str>, reason: String) -> object_store::Error {
+    object_store::Error::Generic {
+        store: "bucket",
+        source: Box::new(BucketUnavailable { url: Arc::clone(url), reason }),
+    }
 }
 
-fn nothing_came() -> String {
-    format!("no data received for {} seconds", PATIENCE.as_secs())
+fn timeout_reason() -> String {
+    format!("no data received for {} seconds", IDLE_TIMEOUT.as_secs())
 }
 
 /// Converts generic failures to [`BucketUnavailable`]. Specific errors such as `NotFound` pass through.
-fn explain(url: &Arc<str>, e: object_store::Error) -> object_store::Error {
+fn classify_error(url: &Arc<str>, e: object_store::Error) -> object_store::Error {
     match e {
-        object_store::Error::Generic { source, .. } => away(url, root_cause(&*source)),
-        answer => answer,
+        object_store::Error::Generic { source, .. } => unavailable(url, root_cause(&*source)),
+        response => response,
     }
 }
 
 #[async_trait::async_trait]
-impl ObjectStore for Timely {
+impl ObjectStore for FailFastStore {
     async fn put_opts(&self, key: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         self.inner.put_opts(key, payload, options).await
     }
@@ -107,32 +110,32 @@ impl ObjectStore for Timely {
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
-        if self.silence.is_away() {
-            return Err(away(&self.url, nothing_came()));
+        if self.breaker.is_open() {
+            return Err(unavailable(&self.url, timeout_reason()));
         }
         let began = Instant::now();
-        let Ok(answer) = timeout(PATIENCE, self.inner.get_opts(key, options)).await else {
-            self.silence.gave_up(began);
-            return Err(away(&self.url, nothing_came()));
+        let Ok(response) = timeout(IDLE_TIMEOUT, self.inner.get_opts(key, options)).await else {
+            self.breaker.record_timeout(began);
+            return Err(unavailable(&self.url, timeout_reason()));
         };
-        let mut result = answer.map_err(|e| explain(&self.url, e))?;
-        self.silence.answered();
-        if let GetResultPayload::Stream(pieces) = result.payload {
-            let (url, silence) = (Arc::clone(&self.url), Arc::clone(&self.silence));
-            let timely = stream::try_unfold(pieces, move |mut pieces| {
-                let (url, silence) = (Arc::clone(&url), Arc::clone(&silence));
+        let mut result = response.map_err(|e| classify_error(&self.url, e))?;
+        self.breaker.record_response();
+        if let GetResultPayload::Stream(chunks) = result.payload {
+            let (url, breaker) = (Arc::clone(&self.url), Arc::clone(&self.breaker));
+            let with_timeout = stream::try_unfold(chunks, move |mut chunks| {
+                let (url, breaker) = (Arc::clone(&url), Arc::clone(&breaker));
                 async move {
                     let began = Instant::now();
-                    let Ok(piece) = timeout(PATIENCE, pieces.try_next()).await else {
-                        silence.gave_up(began);
-                        return Err(away(&url, nothing_came()));
+                    let Ok(chunk) = timeout(IDLE_TIMEOUT, chunks.try_next()).await else {
+                        breaker.record_timeout(began);
+                        return Err(unavailable(&url, timeout_reason()));
                     };
-                    let piece = piece.map_err(|e| explain(&url, e))?;
-                    silence.answered();
-                    Ok(piece.map(|piece| (piece, pieces)))
+                    let chunk = chunk.map_err(|e| classify_error(&url, e))?;
+                    breaker.record_response();
+                    Ok(chunk.map(|chunk| (chunk, chunks)))
                 }
             });
-            result.payload = GetResultPayload::Stream(timely.boxed());
+            result.payload = GetResultPayload::Stream(with_timeout.boxed());
         }
         Ok(result)
     }
@@ -158,7 +161,7 @@ impl ObjectStore for Timely {
     }
 }
 
-impl fmt::Display for Timely {
+impl fmt::Display for FailFastStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Timely({})", self.inner)
     }
@@ -172,54 +175,54 @@ mod tests {
 
     use super::*;
     use crate::store::Bucket;
-    use crate::store::faulty::{Fault, Faulty};
+    use crate::store::faulty::{Fault, FaultyStore};
 
     /// Returns a bucket with one object and `ms` of latency, the adjustable latency, and a request counter.
     async fn slow(ms: u64) -> (Bucket, Arc<AtomicU64>, Arc<AtomicU64>) {
-        let (takes, asked) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let (way, count) = (Arc::clone(&takes), Arc::clone(&asked));
+        let (latency_ms, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+        let (latency, count) = (Arc::clone(&latency_ms), Arc::clone(&requests));
         let count = move |_, _: &Path| {
             count.fetch_add(1, Ordering::Relaxed);
             Fault::None
         };
-        let way = move || Duration::from_millis(way.load(Ordering::Relaxed));
-        let bucket = Faulty::far_away(Arc::new(InMemory::new()), count, way);
+        let latency = move || Duration::from_millis(latency.load(Ordering::Relaxed));
+        let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), count, latency);
         bucket.put(&Path::from("a"), "1".into()).await.unwrap();
-        takes.store(ms, Ordering::Relaxed);
-        asked.store(0, Ordering::Relaxed);
-        (bucket.timely(), takes, asked)
+        latency_ms.store(ms, Ordering::Relaxed);
+        requests.store(0, Ordering::Relaxed);
+        (bucket.fail_fast(), latency_ms, requests)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_bucket_is_given_up_once_for_all_and_found_again() {
-        let (bucket, takes, asked) = slow(60_000).await;
+    async fn unresponsive_bucket_times_out_once_then_fails_fast_and_recovers() {
+        let (bucket, latency_ms, requests) = slow(60_000).await;
         let began = Instant::now();
         let e = bucket.get(&Path::from("a")).await.unwrap_err();
-        assert_eq!(began.elapsed(), PATIENCE);
-        let away = Away::behind(&e).unwrap().to_string();
-        assert_eq!(away, "bucket faulty:// cannot be read now: no data received for 5 seconds");
-        let before = asked.load(Ordering::Relaxed);
+        assert_eq!(began.elapsed(), IDLE_TIMEOUT);
+        let unavailable = BucketUnavailable::find_in(&e).unwrap().to_string();
+        assert_eq!(unavailable, "bucket faulty:// cannot be read now: no data received for 5 seconds");
+        let before = requests.load(Ordering::Relaxed);
         assert!(bucket.get(&Path::from("a")).await.is_err());
-        assert_eq!((began.elapsed(), asked.load(Ordering::Relaxed)), (PATIENCE, before), "fails immediately");
-        takes.store(0, Ordering::Relaxed);
-        tokio::time::sleep(PAUSE).await;
+        assert_eq!((began.elapsed(), requests.load(Ordering::Relaxed)), (IDLE_TIMEOUT, before), "fails immediately");
+        latency_ms.store(0, Ordering::Relaxed);
+        tokio::time::sleep(COOLDOWN).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_bucket_is_waited_for() {
+    async fn slow_read_within_timeout_succeeds() {
         let (bucket, ..) = slow(2_000).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
         assert!(bucket.get_if_exists(&Path::from("b")).await.unwrap().is_none(), "not found is not an outage");
     }
 
     #[tokio::test]
-    async fn a_bucket_that_refuses_is_named_and_asked_again() {
+    async fn rejected_read_names_the_bucket_and_leaves_the_breaker_closed() {
         let refuses = Arc::new(AtomicBool::new(true));
-        let plan = move |_, _: &Path| if refuses.swap(false, Ordering::Relaxed) { Fault::Before } else { Fault::None };
-        let bucket = Faulty::over(Arc::new(InMemory::new()), plan).timely();
+        let plan = move |_, _: &Path| if refuses.swap(false, Ordering::Relaxed) { Fault::Reject } else { Fault::None };
+        let bucket = FaultyStore::over(Arc::new(InMemory::new()), plan).fail_fast();
         let e = bucket.get(&Path::from("a")).await.unwrap_err();
-        assert_eq!(Away::behind(&e).unwrap().to_string(), "bucket faulty:// cannot be read now: refused");
+        assert_eq!(BucketUnavailable::find_in(&e).unwrap().to_string(), "bucket faulty:// cannot be read now: refused");
         assert!(bucket.get_if_exists(&Path::from("a")).await.unwrap().is_none());
     }
 }

@@ -68,7 +68,7 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
 }
 
 /// Removes the samples whose `label` has a value other than `value` from OpenMetrics text.
-pub(super) fn without_others(openmetrics: &str, label: &str, value: &str) -> String {
+pub(super) fn filter_by_label(openmetrics: &str, label: &str, value: &str) -> String {
     // Quotes inside label values are escaped, so neither pattern can match there.
     let (first, later) = (format!("{{{label}=\""), format!(",{label}=\""));
     let own = format!("{value}\"");
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_about_others_are_left_out() {
+    fn samples_of_other_tenants_are_removed() {
         let text = "\
 # HELP a {tenant=\"x\"}
 a 1
@@ -128,11 +128,11 @@ a{b=\",tenant=\\\"other\"} 7
 # EOF
 ";
         let kept: Vec<&str> = text.lines().filter(|line| !line.ends_with(['3', '4', '6'])).collect();
-        assert_eq!(without_others(text, "tenant", "me").lines().collect::<Vec<_>>(), kept);
+        assert_eq!(filter_by_label(text, "tenant", "me").lines().collect::<Vec<_>>(), kept);
     }
 
     #[test]
-    fn rewrites_what_the_older_form_says_differently() {
+    fn converts_openmetrics_to_prometheus_text() {
         let openmetrics = "\
 # HELP a_seconds Help me.
 # TYPE a_seconds counter

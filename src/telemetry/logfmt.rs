@@ -45,24 +45,24 @@ where
 }
 
 /// Writes fields as ` key=value`, each with a space before it.
-pub(super) struct Fields;
+pub(super) struct LogfmtFields;
 
-impl<'w> FormatFields<'w> for Fields {
+impl<'w> FormatFields<'w> for LogfmtFields {
     fn format_fields<R: RecordFields>(&self, to: Writer<'w>, fields: R) -> fmt::Result {
-        let mut pairs = Pairs { to, value: String::new(), outcome: Ok(()) };
+        let mut pairs = PairWriter { to, value: String::new(), outcome: Ok(()) };
         fields.record(&mut pairs);
         pairs.outcome
     }
 }
 
-struct Pairs<'w> {
+struct PairWriter<'w> {
     to: Writer<'w>,
     /// Buffer reused between fields.
     value: String,
     outcome: fmt::Result,
 }
 
-impl Pairs<'_> {
+impl PairWriter<'_> {
     fn pair(&mut self, field: &Field, value: fmt::Arguments<'_>) {
         self.value.clear();
         let name = if field.name() == "message" { "msg" } else { field.name() };
@@ -74,7 +74,7 @@ impl Pairs<'_> {
     }
 }
 
-impl Visit for Pairs<'_> {
+impl Visit for PairWriter<'_> {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.pair(field, format_args!("{value}"));
     }
@@ -142,7 +142,7 @@ mod tests {
             .with_writer(move || writer.clone())
             .with_ansi(false)
             .event_format(Logfmt)
-            .fmt_fields(Fields);
+            .fmt_fields(LogfmtFields);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             let _span = tracing::info_span!("flush", shard = 3).entered();
             tracing::warn!(tenant = "a\"b\nc", bytes = 12, empty = "", "closed a window");

@@ -18,11 +18,11 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Reads `/proc/self` and the allocator at each scrape.
 #[derive(Debug)]
-pub(super) struct Process;
+pub(super) struct ProcessCollector;
 
-impl Collector for Process {
+impl Collector for ProcessCollector {
     fn encode(&self, mut to: DescriptorEncoder) -> fmt::Result {
-        if let Some(stat) = Stat::read() {
+        if let Some(stat) = ProcStat::read() {
             let cpu = ConstCounter::new(stat.cpu_seconds);
             counter(&mut to, "process_cpu_seconds", "User and system CPU time spent", &cpu)?;
             gauge(&mut to, "process_resident_memory_bytes", "Resident memory", stat.resident_bytes)?;
@@ -55,7 +55,7 @@ fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, value: &ConstCoun
 }
 
 /// Fields of `/proc/self/stat`.
-struct Stat {
+struct ProcStat {
     cpu_seconds: f64,
     threads: f64,
     start_seconds_after_boot: f64,
@@ -63,7 +63,7 @@ struct Stat {
     resident_bytes: f64,
 }
 
-impl Stat {
+impl ProcStat {
     fn read() -> Option<Self> {
         let stat = Self::parse(&fs::read_to_string("/proc/self/stat").ok()?)?;
         // `stat` counts pages, which may be larger than 4 KiB; `status` reports kilobytes.
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn reads_stat_of_a_process_with_a_strange_name() {
         let line = "7 (a) b (c) S 1 7 7 0 -1 4194560 0 0 0 0 150 50 0 0 20 0 9 0 1200 4096000 25 0";
-        let stat = Stat::parse(line).unwrap();
+        let stat = ProcStat::parse(line).unwrap();
         assert_eq!((stat.cpu_seconds, stat.threads, stat.start_seconds_after_boot), (2.0, 9.0, 12.0));
         assert_eq!(stat.virtual_bytes, 4_096_000.0);
-        assert!(Stat::parse("7 (a").is_none());
-        assert!(Stat::parse("7 (a) S 1 2").is_none());
+        assert!(ProcStat::parse("7 (a").is_none());
+        assert!(ProcStat::parse("7 (a) S 1 2").is_none());
     }
 }

@@ -6,29 +6,29 @@
 use std::path::PathBuf;
 
 /// Like [`golden`], for several records in one file, each prefixed with its 4-byte length.
-pub fn golden_list(name: &str, now: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
+pub fn golden_list(name: &str, current: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
     let mut all = Vec::new();
-    for one in now.iter().map(AsRef::as_ref) {
-        all.extend_from_slice(&(one.len() as u32).to_le_bytes());
-        all.extend_from_slice(one);
+    for record in current.iter().map(AsRef::as_ref) {
+        all.extend_from_slice(&(record.len() as u32).to_le_bytes());
+        all.extend_from_slice(record);
     }
-    let (mut kept, mut found) = (bytes::Bytes::from(golden(name, &all)), Vec::new());
-    while !kept.is_empty() {
-        let len = kept.split_to(4).iter().rev().fold(0, |len, byte| len << 8 | usize::from(*byte));
-        found.push(kept.split_to(len));
+    let (mut stored, mut found) = (bytes::Bytes::from(golden(name, &all)), Vec::new());
+    while !stored.is_empty() {
+        let len = stored.split_to(4).iter().rev().fold(0, |len, byte| len << 8 | usize::from(*byte));
+        found.push(stored.split_to(len));
     }
     found
 }
 
 /// Returns the file `name` in `tests/golden` and asserts that it equals `current`, the output of the current code.
 /// `METROLITH_GOLDEN=write` creates a missing file.
-pub fn golden(name: &str, now: &[u8]) -> Vec<u8> {
+pub fn golden(name: &str, current: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if !path.exists() && std::env::var("METROLITH_GOLDEN").as_deref() == Ok("write") {
-        std::fs::write(&path, now).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        std::fs::write(&path, current).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     }
-    let kept =
+    let stored =
         std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}; METROLITH_GOLDEN=write creates it", path.display()));
-    assert!(kept == now, "the encoding of {name} has changed: the previous release cannot read it");
-    kept
+    assert!(stored == current, "the encoding of {name} has changed: the previous release cannot read it");
+    stored
 }

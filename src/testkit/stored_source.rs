@@ -24,14 +24,14 @@ use crate::model::labels::series_hash;
 use crate::model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
 use crate::promql::memory::Point;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
-use crate::query::gather::Gathered;
+use crate::query::gather::SeriesCollector;
 
 const EPOCH: Epoch = Epoch(1);
 const SHARD: ShardId = ShardId(0);
 
 /// Where samples are when they are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kept {
+pub enum SampleLocation {
     /// All in the head.
     Head,
     /// All in blocks.
@@ -49,7 +49,7 @@ struct Row {
 }
 
 pub struct StoredSource {
-    kept: Kept,
+    location: SampleLocation,
     tenant: TenantId,
     head: Head,
     blocks: Vec<(u64, BlockReader)>,
@@ -60,9 +60,9 @@ pub struct StoredSource {
 }
 
 impl StoredSource {
-    pub fn new(kept: Kept) -> Self {
+    pub fn new(location: SampleLocation) -> Self {
         Self {
-            kept,
+            location,
             tenant: TenantId::anonymous(),
             head: Head::new(HeadOptions::default(), 1),
             blocks: Vec::new(),
@@ -106,7 +106,7 @@ impl StoredSource {
 }
 
 /// Uploads a block and opens it.
-async fn open(block: flush_block::Built) -> Result<BlockReader, Error> {
+async fn open(block: flush_block::FlushBlock) -> Result<BlockReader, Error> {
     let failed = |e: &dyn std::fmt::Display| Error::new(error::Kind::Internal, e.to_string());
     let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let mut files = Vec::new();
@@ -121,7 +121,7 @@ async fn open(block: flush_block::Built) -> Result<BlockReader, Error> {
 
 impl Storage for StoredSource {
     fn clear(&mut self) {
-        *self = Self::new(self.kept);
+        *self = Self::new(self.location);
     }
 
     fn append(&mut self, labels: &Labels, t: i64, start: i64, point: &Point) -> Result<(), String> {
@@ -143,14 +143,14 @@ impl Storage for StoredSource {
     fn commit(&mut self) -> Result<(), String> {
         let rows = std::mem::take(&mut self.rows);
         let (first, last) = rows.iter().fold((i64::MAX, i64::MIN), |(a, b), row| (a.min(row.t), b.max(row.t)));
-        let in_block = |row: &&Row| match self.kept {
-            Kept::Head => false,
-            Kept::Blocks => true,
-            Kept::Both => row.t <= first + (last - first) / 2,
+        let in_block = |row: &&Row| match self.location {
+            SampleLocation::Head => false,
+            SampleLocation::Blocks => true,
+            SampleLocation::Both => row.t <= first + (last - first) / 2,
         };
         let (early, late): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(in_block);
         early.into_iter().try_for_each(|row| self.put(row))?;
-        if self.kept != Kept::Head {
+        if self.location != SampleLocation::Head {
             self.flush()?;
         }
         late.into_iter().try_for_each(|row| self.put(row))
@@ -160,7 +160,7 @@ impl Storage for StoredSource {
 impl Source for StoredSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
-            let mut gathered = Gathered::default();
+            let mut gathered = SeriesCollector::default();
             gathered.add_head(EPOCH.0, self.head.select(&self.tenant, &request.matchers, request.sight));
             for (sequence, block) in &self.blocks {
                 let found = block.select_packed(&request.matchers, request.sight).await;
@@ -179,13 +179,15 @@ mod tests {
     #[test]
     fn samples_are_where_they_should_be() {
         let labels = Labels::from_pairs([("__name__", "a")]);
-        for (kept, blocks, in_head) in [(Kept::Head, 0, 10), (Kept::Blocks, 1, 0), (Kept::Both, 1, 5)] {
-            let mut stored = StoredSource::new(kept);
+        for (location, blocks, in_head) in
+            [(SampleLocation::Head, 0, 10), (SampleLocation::Blocks, 1, 0), (SampleLocation::Both, 1, 5)]
+        {
+            let mut stored = StoredSource::new(location);
             for i in 0..10 {
                 stored.append(&labels, i * 1000, 0, &Point::Float(i as f64)).unwrap();
             }
             stored.commit().unwrap();
-            assert_eq!((stored.blocks.len(), stored.head.stats().samples), (blocks, in_head), "{kept:?}");
+            assert_eq!((stored.blocks.len(), stored.head.stats().samples), (blocks, in_head), "{location:?}");
             stored.clear();
             assert_eq!((stored.blocks.len(), stored.head.stats().samples), (0, 0));
         }

@@ -6,14 +6,14 @@ use sha2::{Digest, Sha256};
 use super::*;
 
 /// Starts a node with a web configuration file; the client has no credentials.
-async fn start(dir: &Path, text: &str) -> Served {
+async fn start(dir: &Path, text: &str) -> TestNode {
     let file = dir.join("web.yml");
     std::fs::write(&file, text).unwrap();
-    Served::start_with(dir, &[("web_config_file", &file.display().to_string())], &[]).await
+    TestNode::start_with(dir, &[("web_config_file", &file.display().to_string())], &[]).await
 }
 
 /// Sends a request with the given `Authorization` and tenant headers, omitting empty ones.
-async fn ask(served: &Served, login: &str, tenant: &str, method: &str, path: &str) -> Reply {
+async fn request_as(served: &TestNode, login: &str, tenant: &str, method: &str, path: &str) -> Reply {
     let url = format!("{}{path}", served.url);
     let mut request = served.client.request(method.parse().unwrap(), url);
     for (name, text) in [(AUTHORIZATION.as_str(), login), ("X-Scope-OrgID", tenant)] {
@@ -71,7 +71,7 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         (sender, "", "POST", write, 400),
         (sender, "b", "POST", write, 403),
     ] {
-        let reply = ask(&served, login, tenant, method, path).await;
+        let reply = request_as(&served, login, tenant, method, path).await;
         assert_eq!(
             (reply.status, reply.header("x-frame-options")),
             (status, "deny"),
@@ -84,15 +84,15 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_server_speaks_tls_and_says_so_to_those_who_do_not() {
+async fn the_server_serves_tls_and_rejects_plain_http() {
     let dir = tempfile::tempdir().unwrap();
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    std::fs::write(dir.path().join("cert.pem"), made.cert.pem()).unwrap();
-    std::fs::write(dir.path().join("key.pem"), made.signing_key.serialize_pem()).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    std::fs::write(dir.path().join("cert.pem"), generated.cert.pem()).unwrap();
+    std::fs::write(dir.path().join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
     let served = start(dir.path(), "tls_server_config: {cert_file: cert.pem, key_file: key.pem}\n").await;
     let plain = served.get("/-/ready").await;
     assert_eq!((plain.status, plain.body.as_str()), (400, "Client sent an HTTP request to an HTTPS server.\n"));
-    let root = reqwest::Certificate::from_pem(made.cert.pem().as_bytes()).unwrap();
+    let root = reqwest::Certificate::from_pem(generated.cert.pem().as_bytes()).unwrap();
     let client = Client::builder().no_proxy().tls_certs_only([root]).build().unwrap();
     let url = served.url.replace("http://127.0.0.1", "https://localhost");
     let reply = Reply::of(client.get(format!("{url}/api/v1/query?query=vector(1)")).send().await.unwrap()).await;
@@ -101,10 +101,10 @@ async fn the_server_speaks_tls_and_says_so_to_those_who_do_not() {
 }
 
 #[test]
-fn a_wrong_file_is_refused_with_what_is_wrong() {
+fn an_invalid_web_config_is_rejected_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("web.yml");
-    for (text, wanted) in [
+    for (text, expected) in [
         ("basic_auth_users: {a: secret}", "basic_auth_users.a: expected a bcrypt hash"),
         ("bearer_tokens: {a: secret}", "bearer_tokens.a: expected the SHA-256 of the token"),
         ("access: {a: {roles: [read]}}", "access.a: there is no user and no token of this name"),
@@ -113,7 +113,7 @@ fn a_wrong_file_is_refused_with_what_is_wrong() {
         ("http_server_config: {headers: {'a b': c}}", "\"a b\" is invalid"),
     ] {
         std::fs::write(&file, text).unwrap();
-        let said = metrolith::api::http::WebConfig::open(&file.display().to_string()).err().unwrap().to_string();
-        assert!(said.contains(wanted) && said.contains("web.yml"), "{said}");
+        let message = metrolith::api::http::WebConfig::open(&file.display().to_string()).err().unwrap().to_string();
+        assert!(message.contains(expected) && message.contains("web.yml"), "{message}");
     }
 }

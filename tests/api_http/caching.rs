@@ -11,7 +11,7 @@ use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestRng, TestRunner};
 
 use super::requests::series;
-use super::{Served, now_ms, seconds};
+use super::{TestNode, now_ms, seconds};
 
 /// The scrape interval in milliseconds.
 const SCRAPE: i64 = 15_000;
@@ -83,7 +83,7 @@ enum Event {
     Late(usize, i64),
     Flush,
     /// A query: its index in the case, how many steps before the last scrape it ends, and its length in steps.
-    Ask(usize, i64, i64),
+    Query(usize, i64, i64),
 }
 
 /// The queries (few, so that they repeat), step and events of a test case.
@@ -103,7 +103,7 @@ fn case() -> impl Strategy<Value = Case> {
         6 => (0..SERIES, late).prop_map(|(series, late)| Event::Late(series, late)),
         1 => Just(Event::Flush),
         14 => (0..4usize, prop_oneof![3 => Just(0), 1 => 0..20i64], prop_oneof![1 => Just(0), 9 => 1..40i64])
-            .prop_map(|(query, end, steps)| Event::Ask(query, end, steps)),
+            .prop_map(|(query, end, steps)| Event::Query(query, end, steps)),
     ];
     let queries = prop::collection::vec(0..QUERIES.len(), 1..5);
     (queries, select(vec![SCRAPE, 20_000, 30_000, 60_000]), prop::collection::vec(event, 10..80))
@@ -112,7 +112,7 @@ fn case() -> impl Strategy<Value = Case> {
 
 /// The tenant that a case runs against.
 struct World<'a> {
-    node: &'a Served,
+    node: &'a TestNode,
     tenant: String,
     now: i64,
     scrapes: u64,
@@ -147,7 +147,7 @@ impl World<'_> {
         }
     }
 
-    async fn happen(&mut self, case: &Case, event: &Event) -> Result<(), TestCaseError> {
+    async fn apply(&mut self, case: &Case, event: &Event) -> Result<(), TestCaseError> {
         match event {
             Event::Scrape(n, mask) => {
                 let scrapes = self.scrapes..self.scrapes + u64::from(*n);
@@ -164,7 +164,7 @@ impl World<'_> {
                 prop_assert!([204, 400].contains(&reply.status), "{}", reply.body);
             }
             Event::Flush => self.node.flush().await,
-            Event::Ask(query, end, steps) => {
+            Event::Query(query, end, steps) => {
                 let end = (self.now.div_euclid(case.step) - end) * case.step;
                 let query = QUERIES[case.queries[query % case.queries.len()]];
                 self.compare(query, end - steps * case.step, end, case.step).await?;
@@ -176,13 +176,13 @@ impl World<'_> {
     async fn compare(&self, query: &str, start: i64, end: i64, step: i64) -> Result<(), TestCaseError> {
         let (start, end, step) = (seconds(start), seconds(end), seconds(step));
         let range = [("query", query), ("start", &start), ("end", &end), ("step", &step)];
-        let ask = |more: &[(&'static str, &'static str)]| {
+        let fetch = |more: &[(&'static str, &'static str)]| {
             let parameters = [&range[..], more].concat();
-            async move { self.node.ask_as(Some(&self.tenant), "query_range", &parameters).await.body }
+            async move { self.node.api_get_as(Some(&self.tenant), "query_range", &parameters).await.body }
         };
-        let through = ask(&[]).await;
-        let past = ask(&[("nocache", "1")]).await;
-        prop_assert_eq!(through, past, "{} from {} to {} by {}", query, start, end, step);
+        let with_cache = fetch(&[]).await;
+        let without_cache = fetch(&[("nocache", "1")]).await;
+        prop_assert_eq!(with_cache, without_cache, "{} from {} to {} by {}", query, start, end, step);
         Ok(())
     }
 }
@@ -211,7 +211,7 @@ fn newest(t: i64) -> Vec<v1::TimeSeries> {
 }
 
 /// Returns the non-zero request counters of the results cache, keyed by `outcome reason`.
-async fn outcomes(node: &Served) -> Vec<(String, u64)> {
+async fn outcomes(node: &TestNode) -> Vec<(String, u64)> {
     let text = node.get("/metrics").await.body;
     let of = |line: &str| {
         let (labels, n) = line.strip_prefix("metrolith_query_results_cache_requests_total{")?.split_once("} ")?;
@@ -222,14 +222,14 @@ async fn outcomes(node: &Served) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn random_queries_answer_the_same_through_the_cache_and_past_it() {
+fn random_queries_return_the_same_with_and_without_the_cache() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let number = |name: &str| std::env::var(name).ok().map(|n| n.parse::<u32>().unwrap());
     let cases = number("METROLITH_CASES").unwrap_or(25);
     let seed = number("METROLITH_SEED").unwrap_or(7) as u8;
     let settings = [("flush.check_interval", "1h"), ("limits.out_of_order_time_window", "2m")];
-    let node = runtime.block_on(Served::start_with(dir.path(), &settings, &[]));
+    let node = runtime.block_on(TestNode::start_with(dir.path(), &settings, &[]));
     let tenants = std::cell::Cell::new(0);
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
     let config = Config { cases, failure_persistence: None, max_shrink_iters: 200, ..Config::default() };
@@ -241,7 +241,7 @@ fn random_queries_answer_the_same_through_the_cache_and_past_it() {
         let mut world = World { node: &node, tenant, now, scrapes: 0 };
         runtime.block_on(async {
             for event in &case.events {
-                world.happen(&case, event).await?;
+                world.apply(&case, event).await?;
             }
             Ok(())
         })
@@ -255,34 +255,34 @@ fn random_queries_answer_the_same_through_the_cache_and_past_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn finished_steps_are_used_again_unless_the_client_wants_it_otherwise() {
+async fn settled_steps_are_reused_unless_the_client_opts_out() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &[], &[("team", limits())]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("team", limits())]).await;
     let t = now_ms() / 60_000 * 60_000 - 2 * 3_600_000;
     let samples: Vec<(i64, f64)> = (0..80).map(|i| (t + i * SCRAPE, i as f64)).collect();
     let rows = vec![series(&[("__name__", "m_total")], &samples)];
     assert_eq!(node.write_as("team", rows).await.status, 204);
     assert_eq!(node.write_as("team", newest(t + 80 * SCRAPE)).await.status, 204);
     let (start, end) = (seconds(t), seconds(t + 600_000));
-    let ask = |query: &'static str, more: &[(&'static str, &'static str)]| {
+    let fetch = |query: &'static str, more: &[(&'static str, &'static str)]| {
         let range = [("query", query), ("start", &start), ("end", &end), ("step", "30")];
         let parameters = [&range[..], more].concat();
         let node = &node;
         async move {
-            let reply = node.ask_as(Some("team"), "query_range", &parameters).await;
+            let reply = node.api_get_as(Some("team"), "query_range", &parameters).await;
             assert_eq!(reply.status, 200, "{}", reply.body);
             reply
         }
     };
-    let first = ask("rate(m_total[1m])", &[]).await.body;
-    assert_eq!(ask(" rate( m_total[60s] ) # again", &[]).await.body, first);
-    assert_eq!(ask("rate(m_total[1m])", &[("nocache", "1")]).await.body, first);
-    assert_eq!(ask("rate(m_total[1m])", &[("nocache", "true")]).await.body, first);
-    assert_eq!(ask("rate(m_total[1m])", &[("nocache", "0")]).await.body, first);
-    let counted = ask("rate(m_total[1m])", &[("stats", "all")]).await.json();
+    let first = fetch("rate(m_total[1m])", &[]).await.body;
+    assert_eq!(fetch(" rate( m_total[60s] ) # again", &[]).await.body, first);
+    assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "1")]).await.body, first);
+    assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "true")]).await.body, first);
+    assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "0")]).await.body, first);
+    let counted = fetch("rate(m_total[1m])", &[("stats", "all")]).await.json();
     assert_eq!(counted["data"]["stats"]["storage"]["cachedSteps"], 0);
-    ask("vector(time())", &[]).await;
-    ask("m_total @ start()", &[]).await;
+    fetch("vector(time())", &[]).await;
+    fetch("m_total @ start()", &[]).await;
     let want = [
         ("Bypassed Constant", 1),
         ("Bypassed Counted", 1),
@@ -298,9 +298,9 @@ async fn finished_steps_are_used_again_unless_the_client_wants_it_otherwise() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steps_that_look_ahead_wait_until_what_they_see_is_settled() {
+async fn steps_with_negative_offsets_are_cached_only_once_their_input_is_settled() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &[], &[("team", limits())]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("team", limits())]).await;
     let last = now_ms() / 60_000 * 60_000 - 2 * 3_600_000;
     let samples: Vec<(i64, f64)> = (0..80).rev().map(|i| (last - i * SCRAPE, i as f64)).collect();
     let write = |samples: Vec<(i64, f64)>| node.write_as("team", vec![series(&[("__name__", "m")], &samples)]);
@@ -308,29 +308,29 @@ async fn steps_that_look_ahead_wait_until_what_they_see_is_settled() {
     assert_eq!(node.write_as("team", newest(last)).await.status, 204);
     // All steps are older than any sample that can still be accepted.
     let (start, end) = (seconds(last - 400_000), seconds(last - 130_000));
-    let ask = |cached: &'static str| {
+    let fetch = |cached: &'static str| {
         let range = [("query", "m offset -1m"), ("start", &start), ("end", &end), ("step", "10"), ("nocache", cached)];
         let node = &node;
-        async move { node.ask_as(Some("team"), "query_range", &range).await.body }
+        async move { node.api_get_as(Some("team"), "query_range", &range).await.body }
     };
-    let before = ask("0").await;
+    let before = fetch("0").await;
     // The sample lies one minute after a step of the query, between two scrapes.
     assert_eq!(write(vec![(last - 80_000, 999.0)]).await.status, 204);
-    let after = ask("0").await;
+    let after = fetch("0").await;
     // Match the quotes, because a timestamp may contain these digits too.
     assert!(!before.contains("\"999\"") && after.contains("\"999\""), "{after}");
-    assert_eq!(after, ask("1").await);
+    assert_eq!(after, fetch("1").await);
     let partial = ("Partial".to_owned(), 1);
     assert!(outcomes(&node).await.contains(&partial));
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cache_of_no_bytes_is_none() {
+async fn a_cache_size_of_zero_disables_the_cache() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &[("query.results_cache_bytes", "0")], &[]).await;
+    let node = TestNode::start_with(dir.path(), &[("query.results_cache_bytes", "0")], &[]).await;
     let range = [("query", "up"), ("start", "0"), ("end", "100"), ("step", "10")];
-    assert_eq!(node.ask("query_range", &range).await.status, 200);
+    assert_eq!(node.api_get("query_range", &range).await.status, 200);
     assert_eq!(outcomes(&node).await, []);
     node.stop().await;
 }

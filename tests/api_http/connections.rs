@@ -6,21 +6,21 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::requests::series;
-use super::{Served, now_ms};
+use super::{TestNode, now_ms};
 
-async fn connect(node: &Served) -> TcpStream {
+async fn connect(node: &TestNode) -> TcpStream {
     TcpStream::connect(node.url.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
 /// Sends a raw request on a persistent connection, because libraries reject such long URLs. Returns the status line and
 /// body.
-async fn ask(connection: &mut TcpStream, target: &str) -> (String, String) {
+async fn raw_get(connection: &mut TcpStream, target: &str) -> (String, String) {
     let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();
-    answer(connection).await
+    read_response(connection).await
 }
 
-async fn answer(connection: &mut TcpStream) -> (String, String) {
+async fn read_response(connection: &mut TcpStream) -> (String, String) {
     let (mut connection, mut lines) = (BufReader::new(connection), Vec::new());
     loop {
         let mut line = String::new();
@@ -39,7 +39,7 @@ async fn answer(connection: &mut TcpStream) -> (String, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_query_string_may_be_as_long_as_a_form() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() - 60_000;
     let rows = ["pod-1", "pod-2"].map(|pod| series(&[("__name__", "up"), ("pod", pod)], &[(t, 1.0)]));
     assert_eq!(node.write(rows.into()).await.status, 204);
@@ -50,7 +50,7 @@ async fn a_query_string_may_be_as_long_as_a_form() {
     let encoded: String = url::form_urlencoded::byte_serialize(query.as_bytes()).collect();
     let mut connection = connect(&node).await;
     for path in ["query?query", "series?match[]", "label/pod/values?match[]"] {
-        let (status, text) = ask(&mut connection, &format!("/api/v1/{path}={encoded}")).await;
+        let (status, text) = raw_get(&mut connection, &format!("/api/v1/{path}={encoded}")).await;
         assert_eq!(status, "HTTP/1.1 200 OK", "{path}: {text}");
         assert!(text.contains("pod-1") && !text.contains("pod-2"), "{path}: {text}");
     }
@@ -58,9 +58,9 @@ async fn a_query_string_may_be_as_long_as_a_form() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_first_sends_its_whole_body_learns_that_it_is_refused() {
+async fn a_client_that_sends_a_large_body_still_receives_the_rejection() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let mut connection = connect(&node).await;
     // The body exceeds the socket buffers.
     let body = vec![0; 16 << 20];
@@ -74,15 +74,15 @@ async fn a_client_that_first_sends_its_whole_body_learns_that_it_is_refused() {
         let head = format!("{head}Content-Type: application/x-protobuf\r\nContent-Length: {}\r\n\r\n", body.len());
         connection.write_all(head.as_bytes()).await.unwrap();
         connection.write_all(&body).await.unwrap();
-        assert_eq!(answer(&mut connection).await.0, format!("HTTP/1.1 {status}"));
+        assert_eq!(read_response(&mut connection).await.0, format!("HTTP/1.1 {status}"));
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelling_a_query_drops_an_answer_that_nobody_reads() {
+async fn cancelling_a_query_drops_its_unread_response() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     // The response exceeds the socket buffers: 800,000 samples of twenty bytes.
     let query = "label_replace(vector(time()),%22a%22,%22b%22,%22%22,%22%22)".to_owned();
     let query = (0..80).map(|i| query.replace("%22b%22", &format!("%22{i}%22"))).collect::<Vec<_>>().join("+or+");
@@ -92,7 +92,7 @@ async fn cancelling_a_query_drops_an_answer_that_nobody_reads() {
     let mut head = [0; 15];
     stalled.read_exact(&mut head).await.unwrap();
     assert_eq!(&head, b"HTTP/1.1 200 OK");
-    let listed = async || node.ask("status/active_queries", &[]).await.json()["data"].clone();
+    let listed = async || node.api_get("status/active_queries", &[]).await.json()["data"].clone();
     let held = listed().await;
     assert!(held[0]["heldBytes"].as_u64().unwrap() > 1 << 20, "{held}");
     let id = held[0]["id"].as_str().unwrap();

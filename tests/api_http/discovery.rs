@@ -4,10 +4,10 @@ use metrolith::proto::prometheus::{MetricMetadata, WriteRequest, metric_metadata
 use prost::Message;
 
 use super::requests::{compress, metric, series};
-use super::{Served, now_ms};
+use super::{TestNode, now_ms};
 
-async fn node_with_names(dir: &std::path::Path) -> Served {
-    let node = Served::start(dir).await;
+async fn node_with_names(dir: &std::path::Path) -> TestNode {
+    let node = TestNode::start(dir).await;
     let t = now_ms() - 60_000;
     let pod = |name: &str, pod: &str| series(&[("__name__", name), ("pod", pod)], &[(t, 1.0)]);
     let rows = vec![
@@ -29,12 +29,12 @@ async fn node_with_names(dir: &std::path::Path) -> Served {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn search_answers_in_lines_with_what_fits_best() {
+async fn search_returns_the_best_matches_as_ndjson() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_names(dir.path()).await;
     let more = |more: bool| format!("{{\"status\":\"success\",\"has_more\":{more}}}\n");
     let expect = async |path: &str, parameters: &[(&str, &str)], lines: &str| {
-        let reply = node.ask(&format!("search/{path}"), parameters).await;
+        let reply = node.api_get(&format!("search/{path}"), parameters).await;
         assert_eq!((reply.status, reply.body.as_str()), (200, lines), "{path} {parameters:?}");
         assert_eq!(reply.header("content-type"), "application/x-ndjson; charset=utf-8");
         assert_eq!(node.post_form(&format!("search/{path}"), parameters).await.body, reply.body);
@@ -66,18 +66,18 @@ async fn search_answers_in_lines_with_what_fits_best() {
         ("label_names", &[("start", "x")], "invalid time value for 'start': cannot parse \"x\" to a valid timestamp"),
         ("label_values", &[], "missing required parameter \"label\""),
     ] {
-        let reply = node.ask(&format!("search/{path}"), parameters).await;
+        let reply = node.api_get(&format!("search/{path}"), parameters).await;
         assert_eq!((reply.status, reply.json()["error"].as_str()), (400, Some(error)), "{path} {parameters:?}");
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cardinality_is_told_in_the_shapes_of_mimir() {
+async fn cardinality_responses_use_mimirs_format() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_names(dir.path()).await;
-    let ask = async |path: &str, parameters: &[(&str, &str)]| {
-        let reply = node.ask(&format!("cardinality/{path}"), parameters).await;
+    let fetch = async |path: &str, parameters: &[(&str, &str)]| {
+        let reply = node.api_get(&format!("cardinality/{path}"), parameters).await;
         (reply.status, reply.json())
     };
     let names = |total: u32, list: &[(&str, u32)]| {
@@ -85,13 +85,13 @@ async fn cardinality_is_told_in_the_shapes_of_mimir() {
             list.iter().map(|(n, v)| serde_json::json!({"label_name": n, "label_values_count": v})).collect();
         serde_json::json!({"label_values_count_total": total, "label_names_count": 2, "cardinality": list})
     };
-    assert_eq!(ask("label_names", &[]).await, (200, names(5, &[("__name__", 3), ("pod", 2)])));
-    assert_eq!(ask("label_names", &[("limit", "1")]).await, (200, names(5, &[("__name__", 3)])));
+    assert_eq!(fetch("label_names", &[]).await, (200, names(5, &[("__name__", 3), ("pod", 2)])));
+    assert_eq!(fetch("label_names", &[("limit", "1")]).await, (200, names(5, &[("__name__", 3)])));
     let selector = ("selector", "{pod=\"a\"}");
-    assert_eq!(ask("label_names", &[selector]).await, (200, names(3, &[("__name__", 2), ("pod", 1)])));
+    assert_eq!(fetch("label_names", &[selector]).await, (200, names(3, &[("__name__", 2), ("pod", 1)])));
     let wanted = [("label_names[]", "none"), ("label_names[]", "pod")];
     assert_eq!(
-        ask("label_values", &wanted).await,
+        fetch("label_values", &wanted).await,
         (
             200,
             serde_json::json!({"series_count_total": 4, "labels": [
@@ -115,7 +115,7 @@ async fn cardinality_is_told_in_the_shapes_of_mimir() {
             "invalid 'count_method' param: must be one of [inmemory active]",
         ),
     ] {
-        let (status, reply) = ask(path, parameters).await;
+        let (status, reply) = fetch(path, parameters).await;
         assert_eq!((status, reply["error"].as_str()), (400, Some(error)));
     }
     let limits = node.get("/prometheus/api/v1/user_limits").await.json();

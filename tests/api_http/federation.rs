@@ -8,7 +8,7 @@ use metrolith::proto::prometheus::read_request::ResponseType;
 use prost::Message;
 
 use super::requests::{Request2, V2, compress, metric, series};
-use super::{Reply, Served, now_ms, seconds};
+use super::{Reply, TestNode, now_ms, seconds};
 
 fn exemplar(trace: &str, value: f64, timestamp: i64) -> v1::Exemplar {
     let labels = vec![v1::Label { name: "trace_id".into(), value: trace.into() }];
@@ -18,7 +18,7 @@ fn exemplar(trace: &str, value: f64, timestamp: i64) -> v1::Exemplar {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_query() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 10_000 * 10_000 - 600_000;
     let with = |job: &str, t: i64, exemplars: Vec<v1::Exemplar>| v1::TimeSeries {
         exemplars,
@@ -29,7 +29,7 @@ async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_quer
     node.flush().await;
     assert_eq!(node.write(vec![with("a", t + 10_000, vec![exemplar("3", 2.0, t + 10_000)])]).await.status, 204);
     let expect = async |parameters: &[(&str, &str)], data: &str| {
-        let reply = node.ask("query_exemplars", parameters).await;
+        let reply = node.api_get("query_exemplars", parameters).await;
         let at = |ms| seconds(t + ms);
         let data = data.replace("@10", &at(10_000)).replace("@0.25", &at(250)).replace("@0", &at(0));
         assert_eq!((reply.status, reply.body), (200, format!(r#"{{"status":"success","data":{data}}}"#)));
@@ -43,13 +43,13 @@ async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_quer
     expect(&[("query", "none")], "[]").await;
     let posted = node.post_form("query_exemplars", &[("query", "hits{job=\"b\"}")]).await;
     assert!(posted.status == 200 && posted.body.contains("1e+21"), "{}", posted.body);
-    let nothing = node.ask("query_exemplars", &[("query", "1 + 1")]).await;
+    let nothing = node.api_get("query_exemplars", &[("query", "1 + 1")]).await;
     assert_eq!((nothing.status, nothing.body.as_str()), (204, ""));
     for (parameters, error) in [
         (&[("query", "hits{")][..], "1:6: parse error: unexpected end of input inside braces"),
         (&[("query", "hits"), ("start", "2"), ("end", "1")], "end timestamp must not be before start timestamp"),
     ] {
-        let reply = node.ask("query_exemplars", parameters).await;
+        let reply = node.api_get("query_exemplars", parameters).await;
         assert_eq!((reply.status, reply.json()["error"].as_str()), (400, Some(error)));
     }
     node.stop().await;
@@ -58,7 +58,7 @@ async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_quer
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exemplars_of_new_series_may_come_apart_from_their_samples() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() - 60_000;
     // Prometheus sends exemplars in the same request, after all samples.
     let alone = |job: &str| v1::TimeSeries {
@@ -68,7 +68,7 @@ async fn exemplars_of_new_series_may_come_apart_from_their_samples() {
     let sampled = |job: &str| series(&[("__name__", "hits"), ("job", job)], &[(t, 1.0)]);
     let reply = node.write(vec![sampled("a"), sampled("b"), alone("a"), alone("b"), alone("none")]).await;
     assert_eq!(reply.status, 204);
-    let found = node.ask("query_exemplars", &[("query", "hits")]).await.json();
+    let found = node.api_get("query_exemplars", &[("query", "hits")]).await.json();
     let jobs: Vec<&str> = found["data"]
         .as_array()
         .unwrap()
@@ -77,14 +77,14 @@ async fn exemplars_of_new_series_may_come_apart_from_their_samples() {
         .map(|job| job.as_str().unwrap())
         .collect();
     assert_eq!(jobs, ["a", "b"], "{found}");
-    assert_eq!(node.ask("query", &[("query", "count(hits)")]).await.json()["data"]["result"][0]["value"][1], "2");
+    assert_eq!(node.api_get("query", &[("query", "count(hits)")]).await.json()["data"]["result"][0]["value"][1], "2");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 1000 * 1000 - 60_000;
     let labels = |job: &'static str| [("__name__", "up"), ("job", job)];
     let rows = vec![
@@ -157,9 +157,9 @@ fn native(t: i64) -> v1::Histogram {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn federation_in_messages_has_native_histograms_too() {
+async fn protobuf_federation_includes_native_histograms() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 1000 * 1000 - 60_000;
     let with = |name: &str, job: &str, histogram| v1::TimeSeries {
         histograms: vec![histogram],
@@ -200,9 +200,9 @@ async fn federation_in_messages_has_native_histograms_too() {
     let kind = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
     let federate = async |accept: &str| {
         let get = node.client.get(format!("{}/federate", node.url)).query(&[("match[]", "{__name__!=\"\"}")]);
-        let answer = get.header("Accept", accept).send().await.unwrap();
-        let content_type = answer.headers()["content-type"].to_str().unwrap().to_owned();
-        let body = answer.bytes().await.unwrap();
+        let http_response = get.header("Accept", accept).send().await.unwrap();
+        let content_type = http_response.headers()["content-type"].to_str().unwrap().to_owned();
+        let body = http_response.bytes().await.unwrap();
         let (mut rest, mut families) = (&body[..], Vec::new());
         while !rest.is_empty() {
             families.push(MetricFamily::decode_length_delimited(&mut rest).unwrap());
@@ -255,7 +255,7 @@ fn request(matchers: &[(Type, &str, &str)], range: (i64, i64), accepted: &[Respo
     v1::ReadRequest { queries: vec![query], accepted_response_types: accepted.iter().map(|t| *t as i32).collect() }
 }
 
-async fn read(node: &Served, request: &v1::ReadRequest) -> reqwest::Response {
+async fn read(node: &TestNode, request: &v1::ReadRequest) -> reqwest::Response {
     let body = compress(&request.encode_to_vec());
     node.client.post(format!("{}/api/v1/read", node.url)).body(body).send().await.unwrap()
 }
@@ -275,10 +275,10 @@ fn frames(mut body: &[u8]) -> Vec<v1::ChunkedReadResponse> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn remote_read_answers_in_samples_and_in_chunks() {
+async fn remote_read_returns_samples_and_chunks() {
     assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283, "the Castagnoli polynomial");
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 10_000 * 10_000 - 3_000_000;
     let samples: Vec<(i64, f64)> = (0..250).map(|i| (t + i * 10_000, i as f64)).collect();
     let mut histogram = metric("h", &[]);
@@ -297,10 +297,13 @@ async fn remote_read_answers_in_samples_and_in_chunks() {
 
     let any = [(Type::Re, "__name__", "up|h|gone"), (Type::Neq, "job", "b")];
     let range = (t, t + 20_000);
-    let answer = read(&node, &request(&any, range, &[])).await;
-    assert_eq!((answer.status().as_u16(), &answer.headers()["content-encoding"]), (200, &"snappy".parse().unwrap()));
-    assert_eq!(answer.headers()["content-type"], "application/x-protobuf");
-    let raw = snap::raw::Decoder::new().decompress_vec(&answer.bytes().await.unwrap()).unwrap();
+    let http_response = read(&node, &request(&any, range, &[])).await;
+    assert_eq!(
+        (http_response.status().as_u16(), &http_response.headers()["content-encoding"]),
+        (200, &"snappy".parse().unwrap())
+    );
+    assert_eq!(http_response.headers()["content-type"], "application/x-protobuf");
+    let raw = snap::raw::Decoder::new().decompress_vec(&http_response.bytes().await.unwrap()).unwrap();
     let response = v1::ReadResponse::decode(&raw[..]).unwrap();
     let rows = &response.results[0].timeseries;
     let name = |row: &v1::TimeSeries| row.labels[0].value.clone();
@@ -312,12 +315,12 @@ async fn remote_read_answers_in_samples_and_in_chunks() {
     assert_eq!((got, rows[2].labels.len()), (samples[..3].to_vec(), 2));
 
     let accepted = [ResponseType::StreamedXorChunks, ResponseType::Samples];
-    let answer = read(&node, &request(&[(Type::Re, "__name__", "up|h")], (t, t + 3_000_000), &accepted)).await;
+    let http_response = read(&node, &request(&[(Type::Re, "__name__", "up|h")], (t, t + 3_000_000), &accepted)).await;
     assert_eq!(
-        answer.headers()["content-type"],
+        http_response.headers()["content-type"],
         "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse"
     );
-    let frames = frames(&answer.bytes().await.unwrap());
+    let frames = frames(&http_response.bytes().await.unwrap());
     let shapes: Vec<_> = frames
         .iter()
         .map(|f| {
@@ -339,9 +342,9 @@ async fn remote_read_answers_in_samples_and_in_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn remote_read_says_what_is_wrong_with_a_request() {
+async fn remote_read_rejects_invalid_requests_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let send = async |body: Vec<u8>| {
         Reply::of(node.client.post(format!("{}/api/v1/read", node.url)).body(body).send().await.unwrap()).await
     };
@@ -351,7 +354,7 @@ async fn remote_read_says_what_is_wrong_with_a_request() {
     let mut many = request(&[], (0, 1), &[]);
     many.queries = vec![v1::Query::default(); 1001];
     let foreign = v1::ReadRequest { accepted_response_types: vec![7], ..v1::ReadRequest::default() };
-    for (body, said) in [
+    for (body, fragment) in [
         (b"nonsense".to_vec(), "decompress request"),
         (vec![0xff, 0xff, 0xff, 0xff, 0x0f], "request declares 4294967295 bytes, at most 16777216 are read"),
         (compress(b"\xff\xff"), "decode request"),
@@ -362,7 +365,7 @@ async fn remote_read_says_what_is_wrong_with_a_request() {
     ] {
         let reply = send(body).await;
         assert_eq!(reply.status, 400, "{}", reply.body);
-        assert!(reply.body.contains(said), "{}", reply.body);
+        assert!(reply.body.contains(fragment), "{}", reply.body);
     }
     node.stop().await;
 }

@@ -7,11 +7,11 @@ use metrolith::proto::prometheus::{Exemplar, Label, TimeSeries};
 use reqwest::Client;
 
 use super::requests::{metric, series};
-use super::{Served, now_ms};
+use super::{TestNode, now_ms};
 
 const STORED: u16 = 204;
 /// Writing years of history on a busy machine can exceed the default timeout.
-const PATIENT: [(&str, &str); 1] = [("write.timeout", "2m")];
+const LONG_TIMEOUT: [(&str, &str); 1] = [("write.timeout", "2m")];
 
 const HOUR: i64 = 3_600_000;
 const DAY: i64 = 24 * HOUR;
@@ -27,7 +27,7 @@ fn daily(name: &str, now: i64, days: std::ops::Range<i64>) -> Vec<TimeSeries> {
     vec![metric(name, &samples)]
 }
 
-async fn count(node: &Served, tenant: &str, query: &str) -> String {
+async fn count(node: &TestNode, tenant: &str, query: &str) -> String {
     let result = node.instant_as(Some(tenant), query, recent()).await;
     let result: serde_json::Value = serde_json::from_str(&result).unwrap();
     result[0]["value"][1].as_str().unwrap_or("none").to_owned()
@@ -36,7 +36,7 @@ async fn count(node: &Served, tenant: &str, query: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn eight_years_go_into_the_table_at_once_and_a_repeat_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &PATIENT, &[]).await;
+    let node = TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[]).await;
     let days = 8 * 365;
     let all = daily("years", recent(), 0..days);
     for _ in 0..2 {
@@ -57,10 +57,10 @@ fn walk(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_samples_of_a_live_tenant_are_refused_wherever_they_hash_and_taken_where_the_window_allows() {
+async fn old_samples_of_a_live_tenant_are_accepted_only_within_its_window() {
     let dir = tempfile::tempdir().unwrap();
     let wide = Limits { out_of_order_time_window: Duration::from_secs(10 * 365 * 86_400), ..Limits::default() };
-    let node = Served::start_with(dir.path(), &PATIENT, &[("wide", wide)]).await;
+    let node = TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[("wide", wide)]).await;
     let now = recent();
     let old: Vec<_> =
         (0..100).map(|n| series(&[("__name__", "old"), ("n", &n.to_string())], &[(now - 30 * DAY, 1.0)])).collect();
@@ -69,9 +69,9 @@ async fn old_samples_of_a_live_tenant_are_refused_wherever_they_hash_and_taken_w
     }
     let reply = node.write_as("live", old.clone()).await;
     assert_eq!((reply.status, reply.written().1[0]), (400, "0"), "{}", reply.body);
-    let said = "is older than 4h behind the tenant's newest sample of";
+    let expected = "is older than 4h behind the tenant's newest sample of";
     assert!(
-        reply.body.starts_with("100 samples rejected (100 sample_too_old)") && reply.body.contains(said),
+        reply.body.starts_with("100 samples rejected (100 sample_too_old)") && reply.body.contains(expected),
         "{}",
         reply.body
     );
@@ -91,10 +91,10 @@ async fn old_samples_of_a_live_tenant_are_refused_wherever_they_hash_and_taken_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_of_the_last_hour_is_late_but_what_is_out_of_order_without_a_window() {
+async fn without_a_window_recent_samples_are_rejected_only_if_out_of_order() {
     let dir = tempfile::tempdir().unwrap();
     let none = Limits { out_of_order_time_window: Duration::ZERO, ..Limits::default() };
-    let node = Served::start_with(dir.path(), &[], &[("strict", none)]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("strict", none)]).await;
     let now = recent();
     let of = |sender: &str, t: i64, v: f64| vec![series(&[("__name__", "live"), ("sender", sender)], &[(t, v)])];
     for n in 0..50 {
@@ -119,9 +119,9 @@ async fn nothing_of_the_last_hour_is_late_but_what_is_out_of_order_without_a_win
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_waits_for_a_bucket_that_is_away_and_live_samples_do_not() {
+async fn an_unavailable_bucket_blocks_history_but_not_live_samples() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let now = recent();
     assert_eq!(node.write_as("t", vec![metric("up", &[(now, 1.0)])]).await.status, STORED);
     let bucket = dir.path().join("data/bucket");
@@ -140,10 +140,10 @@ async fn history_waits_for_a_bucket_that_is_away_and_live_samples_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn known_series_keep_their_place_under_the_limit_through_a_flush() {
+async fn known_series_keep_their_quota_across_a_flush() {
     let dir = tempfile::tempdir().unwrap();
     let limited = Limits { max_global_series_per_user: 100, ..Limits::default() };
-    let node = Served::start_with(dir.path(), &[], &[("limited", limited)]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("limited", limited)]).await;
     let write = async |name: &str| {
         let rows = (0..100).map(|n| series(&[("__name__", name), ("n", &n.to_string())], &[(now_ms(), 1.0)]));
         node.write_as("limited", rows.collect()).await.status
@@ -157,9 +157,9 @@ async fn known_series_keep_their_place_under_the_limit_through_a_flush() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_alone_refuses_nothing_by_a_clock_that_two_senders_deny() {
+async fn a_single_node_returns_503_when_two_senders_contradict_its_clock() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Served::start(dir.path()).await;
+    let mut node = TestNode::start(dir.path()).await;
     let mut replies = Vec::new();
     for sender in [1, 2, 1] {
         let address = std::net::IpAddr::from([127, 0, 0, sender]);
@@ -177,7 +177,7 @@ async fn a_node_that_is_alone_refuses_nothing_by_a_clock_that_two_senders_deny()
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exemplar_that_comes_without_a_sample_is_kept_beside_old_samples() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let now = recent();
     assert_eq!(node.write_as("t", vec![metric("up", &[(now, 1.0)])]).await.status, STORED);
     let mut alone = metric("up", &[]);
@@ -189,10 +189,10 @@ async fn an_exemplar_that_comes_without_a_sample_is_kept_beside_old_samples() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_nodes_own_metrics_make_nobody_late_while_it_is_alone() {
+async fn self_monitoring_on_a_single_node_does_not_make_other_samples_late() {
     let dir = tempfile::tempdir().unwrap();
     let own = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
-    let node = Served::start_with(dir.path(), &own, &[]).await;
+    let node = TestNode::start_with(dir.path(), &own, &[]).await;
     while node.get("/api/v1/query?query=up").await.body.contains("\"result\":[]") {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -210,18 +210,18 @@ async fn a_nodes_own_metrics_make_nobody_late_while_it_is_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn samples_that_left_the_heads_are_compared_with_those_that_come() {
+async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
     let dir = tempfile::tempdir().unwrap();
     let wide = Limits { out_of_order_time_window: Duration::from_secs(365 * 86_400), ..Limits::default() };
-    let (node, now) = (Served::start_with(dir.path(), &PATIENT, &[("wide", wide)]).await, recent());
+    let (node, now) = (TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[("wide", wide)]).await, recent());
     let one = |t, value| vec![metric("flushed", &[(t, value)])];
     assert_eq!(node.write(one(now, 1.0)).await.status, STORED);
     node.flush().await;
     for _ in 0..2 {
         let other = node.write(one(now, 2.0)).await;
         assert_eq!((other.status, other.written().1[0]), (400, "0"), "{}", other.body);
-        let said = format!("another value is stored for this timestamp of flushed: {now}");
-        assert!(other.body.contains(&said), "{}", other.body);
+        let expected = format!("another value is stored for this timestamp of flushed: {now}");
+        assert!(other.body.contains(&expected), "{}", other.body);
         let repeated = node.write(one(now, 1.0)).await;
         assert_eq!((repeated.status, repeated.written().1[0]), (STORED, "1"), "{}", repeated.body);
     }

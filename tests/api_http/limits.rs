@@ -3,16 +3,16 @@
 use metrolith::config::Limits;
 
 use super::requests::metric;
-use super::{Served, now_ms, seconds};
+use super::{TestNode, now_ms, seconds};
 
 const STORED: u16 = 204;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_come_too_fast_are_refused_as_the_limits_say() {
+async fn writes_above_the_rate_limits_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let slow = Limits { ingestion_rate: 0.001, ..Limits::default() };
-    let told = Limits { request_rate: 0.001, rate_limits_answer_429: true, ..Limits::default() };
-    let node = Served::start_with(dir.path(), &[], &[("slow", slow), ("told", told)]).await;
+    let with_429 = Limits { request_rate: 0.001, rate_limits_answer_429: true, ..Limits::default() };
+    let node = TestNode::start_with(dir.path(), &[], &[("slow", slow), ("told", with_429)]).await;
     let t = now_ms();
     for (tenant, status, setting) in [("slow", 503, "limits.ingestion_rate"), ("told", 429, "limits.request_rate")] {
         assert_eq!(node.write_as(tenant, vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
@@ -39,14 +39,14 @@ async fn queries_see_as_much_as_the_limits_allow() {
         ..Limits::default()
     };
     let far = Limits { max_query_lookback: std::time::Duration::ZERO, ..limits.clone() };
-    let node = Served::start_with(dir.path(), &[], &[("team", limits), ("far", far)]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("team", limits), ("far", far)]).await;
     let old = now - 50 * minute;
     let samples = [metric("a", &[(old, 1.0), (now, 2.0)]), metric("b", &[(now, 1.0)]), metric("gone", &[(old, 1.0)])];
     assert_eq!(node.write_as("team", samples.to_vec()).await.status, STORED);
     let range_as = async |tenant: &str, query: &str, start: i64| {
         let (start, end) = (seconds(start), seconds(now));
         let parameters = [("query", query), ("start", &start), ("end", &end), ("step", "60")];
-        node.ask_as(Some(tenant), "query_range", &parameters).await
+        node.api_get_as(Some(tenant), "query_range", &parameters).await
     };
     let range = async |query: &str, start: i64| range_as("team", query, start).await;
     // Run range and instant queries, before and after a flush.
@@ -57,7 +57,7 @@ async fn queries_see_as_much_as_the_limits_allow() {
         let steps = range("vector(7)", now - 60 * minute).await.body.matches("\"7\"").count();
         assert_eq!(steps, 30, "steps beyond the lookback limit are omitted");
         assert_eq!(node.instant_as(Some("team"), "a or gone", old).await, "[]");
-        let names = node.ask_as(Some("team"), "label/__name__/values", &[]).await.body;
+        let names = node.api_get_as(Some("team"), "label/__name__/values", &[]).await.body;
         assert!(names.contains(r#"["a","b"]"#), "{names}");
         node.flush().await;
     }

@@ -29,7 +29,7 @@ use reqwest::{Client, Response};
 use serde_json::Value;
 
 /// An in-process node and its client.
-struct Served {
+struct TestNode {
     node: Node,
     url: String,
     client: Client,
@@ -43,7 +43,7 @@ struct Reply {
     body: String,
 }
 
-impl Served {
+impl TestNode {
     /// Starts a node with its data below `dir`, resuming from any existing data.
     async fn start(dir: &Path) -> Self {
         Self::start_with(dir, &[], &[]).await
@@ -59,7 +59,7 @@ impl Served {
             fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let mut config = Config::load(None, &|_| None, &flags).unwrap().config;
         config.overrides.extend(overrides.iter().map(|(t, limits)| (TenantId::new(t).unwrap(), limits.clone())));
-        let node = Node::start(config, telemetry::Root::new()).await.unwrap();
+        let node = Node::start(config, telemetry::RootRegistry::new()).await.unwrap();
         let url = format!("http://{}", node.address());
         Self { node, url, client: Client::builder().no_proxy().build().unwrap() }
     }
@@ -75,11 +75,11 @@ impl Served {
     }
 
     /// Sends a GET request to `/api/v1/<path>` with URL parameters.
-    async fn ask(&self, path: &str, parameters: &[(&str, &str)]) -> Reply {
-        self.ask_as(None, path, parameters).await
+    async fn api_get(&self, path: &str, parameters: &[(&str, &str)]) -> Reply {
+        self.api_get_as(None, path, parameters).await
     }
 
-    async fn ask_as(&self, tenant: Option<&str>, path: &str, parameters: &[(&str, &str)]) -> Reply {
+    async fn api_get_as(&self, tenant: Option<&str>, path: &str, parameters: &[(&str, &str)]) -> Reply {
         let mut get = self.client.get(format!("{}/api/v1/{path}", self.url)).query(parameters);
         if let Some(tenant) = tenant {
             get = get.header("X-Scope-OrgID", tenant);
@@ -98,7 +98,7 @@ impl Served {
     }
 
     async fn instant_as(&self, tenant: Option<&str>, query: &str, t: i64) -> String {
-        let reply = self.ask_as(tenant, "query", &[("query", query), ("time", &seconds(t))]).await;
+        let reply = self.api_get_as(tenant, "query", &[("query", query), ("time", &seconds(t))]).await;
         assert_eq!(reply.status, 200, "{query}: {}", reply.body);
         reply.json()["data"]["result"].to_string()
     }

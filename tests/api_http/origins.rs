@@ -2,10 +2,10 @@
 
 use reqwest::Method;
 
-use crate::{Reply, Served};
+use crate::{Reply, TestNode};
 
 /// Sends a request as a browser does for a page of `origin`.
-async fn send(node: &Served, method: &Method, path: &str, origin: &str) -> Reply {
+async fn send(node: &TestNode, method: &Method, path: &str, origin: &str) -> Reply {
     let request = node.client.request(method.clone(), format!("{}{path}", node.url));
     Reply::of(request.header("Origin", origin).form(&[("query", "1")]).send().await.unwrap()).await
 }
@@ -13,7 +13,7 @@ async fn send(node: &Served, method: &Method, path: &str, origin: &str) -> Reply
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_other_origins_change_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &[("external_url", "https://m.example/store")], &[]).await;
+    let node = TestNode::start_with(dir.path(), &[("external_url", "https://m.example/store")], &[]).await;
     let own = node.url.clone();
     for (method, path) in [
         (Method::POST, "/api/v1/admin/cluster/remove"),

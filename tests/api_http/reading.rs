@@ -3,17 +3,17 @@
 use std::fmt::Write;
 
 use super::requests::{metric, series};
-use super::{Reply, Served};
+use super::{Reply, TestNode};
 
 /// A node with a few recent series.
-struct Data {
-    node: Served,
+struct Fixture {
+    node: TestNode,
     _dir: tempfile::TempDir,
     /// The time of the first sample in milliseconds, aligned to ten seconds.
     t: i64,
 }
 
-impl Data {
+impl Fixture {
     /// Writes four series: `up{job="a|b"}` at t and t+10 s, `odd` with a UTF-8 label name, and `big`, whose value needs
     /// an exponent.
     async fn new() -> Self {
@@ -23,7 +23,7 @@ impl Data {
     /// Like `new`, with settings.
     async fn with(settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let node = Served::start_with(dir.path(), settings, &[]).await;
+        let node = TestNode::start_with(dir.path(), settings, &[]).await;
         let t = super::now_ms() / 10_000 * 10_000 - 600_000;
         let up = |job: &str, value: f64| {
             series(&[("__name__", "up"), ("job", job)], &[(t, value), (t + 10_000, value + 1.0)])
@@ -51,31 +51,31 @@ impl Data {
     }
 
     /// Requests `path?parameters` (`a=1&b=2`, not URL-encoded).
-    async fn ask(&self, request: &str) -> Reply {
+    async fn fetch(&self, request: &str) -> Reply {
         let request = self.at(request);
         let (path, parameters) = request.split_once('?').unwrap_or((&request, ""));
         let pairs: Vec<(&str, &str)> = parameters.split('&').filter_map(|p| p.split_once('=')).collect();
-        self.node.ask(path, &pairs).await
+        self.node.api_get(path, &pairs).await
     }
 
     /// Asserts the exact body of a successful response.
-    async fn answers(&self, request: &str, data: &str) {
-        let reply = self.ask(request).await;
+    async fn assert_data(&self, request: &str, data: &str) {
+        let reply = self.fetch(request).await;
         assert_eq!(reply.body, self.at(&format!(r#"{{"status":"success","data":{data}}}"#)), "{request}");
         assert_eq!((reply.status, reply.header("content-type")), (200, "application/json"), "{request}");
     }
 
     /// Asserts the exact body of an error response.
-    async fn refuses(&self, request: &str, status: u16, error_type: &str, error: &str) {
-        let reply = self.ask(request).await;
+    async fn assert_error(&self, request: &str, status: u16, error_type: &str, error: &str) {
+        let reply = self.fetch(request).await;
         let body = serde_json::json!({"status": "error", "errorType": error_type, "error": error}).to_string();
         assert_eq!((reply.status, reply.body), (status, body), "{request}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_have_the_shape_of_prometheus() {
-    let data = Data::new().await;
+async fn responses_use_prometheus_format() {
+    let data = Fixture::new().await;
     let vector = |result: &str| format!(r#"{{"resultType":"vector","result":[{result}]}}"#);
     let matrix = |result: &str| format!(r#"{{"resultType":"matrix","result":[{result}]}}"#);
     let a = r#"{"metric":{"__name__":"up","job":"a"},"value":[@10,"2"]}"#;
@@ -131,19 +131,19 @@ async fn answers_have_the_shape_of_prometheus() {
         ("format_query?query=sum by(job)(up)", r#""sum by (job) (up)""#.into()),
         ("parse_query?query=1", r#"{"type":"numberLiteral","val":"1"}"#.into()),
     ] {
-        data.answers(request, &expected).await;
+        data.assert_data(request, &expected).await;
     }
-    let build = data.ask("status/buildinfo").await.json();
+    let build = data.fetch("status/buildinfo").await.json();
     // Grafana chooses its requests by the version of Prometheus.
     assert_eq!(build["data"]["version"], "3.14.0");
     assert_eq!(build["data"]["applicationVersion"], env!("CARGO_PKG_VERSION"));
-    assert!(data.ask("status/config").await.json()["data"]["yaml"].as_str().unwrap().contains("shards: 3"));
+    assert!(data.fetch("status/config").await.json()["data"]["yaml"].as_str().unwrap().contains("shards: 3"));
     data.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_wrong_is_said_in_the_words_of_prometheus() {
-    let data = Data::new().await;
+async fn error_messages_match_prometheus() {
+    let data = Fixture::new().await;
     let timestamp = |name: &str, text: &str| {
         format!(
             "invalid parameter \"{name}\": invalid time value for '{name}': cannot parse \"{text}\" to a valid timestamp"
@@ -212,39 +212,39 @@ async fn what_is_wrong_is_said_in_the_words_of_prometheus() {
         ("metadata?limit_per_metric=few", "limit_per_metric must be a number"),
         ("format_query?query=sum(", "invalid parameter \"query\": 1:5: parse error: unclosed left parenthesis"),
     ] {
-        data.refuses(request, 400, "bad_data", error).await;
+        data.assert_error(request, 400, "bad_data", error).await;
     }
-    data.refuses("query?query=up&timeout=0", 503, "timeout", "query timed out in query execution").await;
-    let trim = data.ask("query?query=1 </ 2").await;
+    data.assert_error("query?query=up&timeout=0", 503, "timeout", "query timed out in query execution").await;
+    let trim = data.fetch("query?query=1 </ 2").await;
     let error = "operator \"</\" not allowed for Scalar operations";
     assert_eq!((trim.status, trim.json()["error"].as_str()), (422, Some(error)));
     let many = "many-to-many matching not allowed: matching labels must be unique on one side";
-    let reply = data.ask("query?query=up * on() up&time=@0").await;
+    let reply = data.fetch("query?query=up * on() up&time=@0").await;
     assert!(reply.status == 422 && reply.json()["errorType"] == "execution", "{}", reply.body);
     assert!(reply.body.contains(many) || reply.body.contains("duplicate series"), "{}", reply.body);
-    data.answers("query_range?query=up&start=0&end=11000&step=1", r#"{"resultType":"matrix","result":[]}"#).await;
+    data.assert_data("query_range?query=up&start=0&end=11000&step=1", r#"{"resultType":"matrix","result":[]}"#).await;
     data.node.stop().await;
 }
 
 /// Each of these is wrong in Prometheus 3.14 (`docs/prometheus.md`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn faults_of_prometheus_are_not_copied() {
-    let data = Data::with(&[("query.features", "promql-delayed-name-removal")]).await;
+    let data = Fixture::with(&[("query.features", "promql-delayed-name-removal")]).await;
     let vector = |metric: &str, value: &str| {
         format!(r#"{{"resultType":"vector","result":[{{"metric":{metric},"value":[@20,"{value}"]}}]}}"#)
     };
     let pinned = "query?query=timestamp(up{job=\"a\"} @ @10 offset 10s)&time=@20";
-    data.answers(pinned, &vector(r#"{"job":"a"}"#, "@0")).await;
+    data.assert_data(pinned, &vector(r#"{"job":"a"}"#, "@0")).await;
     let kept = "query?query=last_over_time(abs(up{job=\"a\"})[20s:10s])&time=@20";
-    data.answers(kept, &vector(r#"{"job":"a"}"#, "2")).await;
-    let place = data.ask("query?query=sum(rate(up[20s:10s]))&time=@20").await.json();
-    assert!(place["infos"][0].as_str().unwrap().ends_with("(1:10)"), "{place}");
+    data.assert_data(kept, &vector(r#"{"job":"a"}"#, "2")).await;
+    let annotated = data.fetch("query?query=sum(rate(up[20s:10s]))&time=@20").await.json();
+    assert!(annotated["infos"][0].as_str().unwrap().ends_with("(1:10)"), "{annotated}");
     data.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_cut_and_say_so() {
-    let data = Data::new().await;
+async fn limits_truncate_results_with_a_warning() {
+    let data = Fixture::new().await;
     let cut = r#","warnings":["results truncated due to limit"]}"#;
     for (request, expected) in [
         (
@@ -259,19 +259,19 @@ async fn limits_cut_and_say_so() {
         ("labels?limit=2", r#"["__name__","http.code"]"#),
         ("label/__name__/values?limit=2", r#"["big","odd"]"#),
     ] {
-        let reply = data.ask(request).await;
+        let reply = data.fetch(request).await;
         assert_eq!(reply.body, data.at(&format!(r#"{{"status":"success","data":{expected}{cut}"#)), "{request}");
     }
-    data.answers("labels?limit=3", r#"["__name__","http.code","job"]"#).await;
-    data.answers("labels?limit=0", r#"["__name__","http.code","job"]"#).await;
-    data.answers("query?query=1&limit=1&time=0", r#"{"resultType":"scalar","result":[0,"1"]}"#).await;
+    data.assert_data("labels?limit=3", r#"["__name__","http.code","job"]"#).await;
+    data.assert_data("labels?limit=0", r#"["__name__","http.code","job"]"#).await;
+    data.assert_data("query?query=1&limit=1&time=0", r#"{"resultType":"scalar","result":[0,"1"]}"#).await;
     data.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_may_come_in_every_form() {
-    let data = Data::new().await;
-    let (node, expected) = (&data.node, data.ask("query?query=sum(up)&time=@10").await.body);
+    let data = Fixture::new().await;
+    let (node, expected) = (&data.node, data.fetch("query?query=sum(up)&time=@10").await.body);
     assert!(expected.contains("\"5\""), "{expected}");
     let time = data.at("@10");
     assert_eq!(node.post_form("query", &[("query", "sum(up)"), ("time", &time)]).await.body, expected);
@@ -282,11 +282,11 @@ async fn requests_may_come_in_every_form() {
     for moment in
         [format!("{time}.0"), format!("{time}.0004"), rfc3339(data.t + 10_000, "Z"), rfc3339(data.t + 10_000, "+00:00")]
     {
-        assert_eq!(node.ask("query", &[("query", "sum(up)"), ("time", &moment)]).await.body, expected, "{moment}");
+        assert_eq!(node.api_get("query", &[("query", "sum(up)"), ("time", &moment)]).await.body, expected, "{moment}");
     }
     for path in ["series", "labels"] {
         let (get, post) =
-            (node.ask(path, &[("match[]", "up")]).await, node.post_form(path, &[("match[]", "up")]).await);
+            (node.api_get(path, &[("match[]", "up")]).await, node.post_form(path, &[("match[]", "up")]).await);
         assert_eq!((get.status, get.body), (200, post.body), "{path}");
     }
     let format = node.post_form("format_query", &[("query", "1+1")]).await;
@@ -308,20 +308,20 @@ async fn requests_may_come_in_every_form() {
     assert!(packed.headers()["vary"].to_str().unwrap().to_lowercase().contains("accept-encoding"));
     assert!(packed.bytes().await.unwrap().starts_with(&[0x1f, 0x8b]));
 
-    let ask = |origin: &'static str| {
+    let fetch = |origin: &'static str| {
         let get = node.client.get(format!("{}/api/v1/query?query=1", node.url));
         if origin.is_empty() { get } else { get.header("Origin", origin) }
     };
-    let foreign = Reply::of(ask("http://a.example").send().await.unwrap()).await;
+    let foreign = Reply::of(fetch("http://a.example").send().await.unwrap()).await;
     assert_eq!(foreign.header("access-control-allow-origin"), "http://a.example");
-    assert_eq!(Reply::of(ask("").send().await.unwrap()).await.header("access-control-allow-origin"), "");
+    assert_eq!(Reply::of(fetch("").send().await.unwrap()).await.header("access-control-allow-origin"), "");
     data.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_query_tells_what_it_cost_when_asked() {
-    let data = Data::new().await;
-    let reply = data.ask("query_range?query=sum(up)&start=@0&end=@10&step=10&stats=all").await.json();
+async fn a_query_reports_statistics_on_request() {
+    let data = Fixture::new().await;
+    let reply = data.fetch("query_range?query=sum(up)&start=@0&end=@10&step=10&stats=all").await.json();
     assert_eq!(reply["data"]["result"][0]["values"].as_array().unwrap().len(), 2);
     let stats = &reply["data"]["stats"];
     assert_eq!(stats["samples"]["samplesRead"], 4, "{stats}");
@@ -337,7 +337,7 @@ async fn a_query_tells_what_it_cost_when_asked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
-    let data = Data::with(&[("query.features", "promql-per-step-stats")]).await;
+    let data = Fixture::with(&[("query.features", "promql-per-step-stats")]).await;
     // Each row: the query, the samples used at steps 0, 10 and 20, and the samples first read at each step.
     let rows: [(&str, &[u64], &[u64]); 7] = [
         ("sum(up)", &[2, 2, 2], &[2, 2, 2]),
@@ -349,7 +349,7 @@ async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
         ("count_over_time(up{job=\"a\"}[20s:5s] @ 0)", &[0, 0, 0], &[0, 0, 0]),
     ];
     for (query, queryable, read) in rows {
-        let reply = data.ask(&format!("query_range?query={query}&start=@0&end=@20&step=10&stats=all")).await.json();
+        let reply = data.fetch(&format!("query_range?query={query}&start=@0&end=@20&step=10&stats=all")).await.json();
         let samples = &reply["data"]["stats"]["samples"];
         let steps = |name: &str| -> Vec<u64> {
             let list = samples[name].as_array().unwrap_or_else(|| panic!("{query}: {reply}"));
@@ -367,11 +367,11 @@ async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
         assert_eq!(samples["totalQueryableSamples"], queryable.iter().sum::<u64>(), "{query}");
         assert_eq!(samples["samplesRead"], read.iter().sum::<u64>(), "{query}");
     }
-    let total = data.ask("query?query=up[1m]&time=@20&stats=true").await.json();
+    let total = data.fetch("query?query=up[1m]&time=@20&stats=true").await.json();
     assert_eq!(total["data"]["stats"]["samples"]["totalQueryableSamples"], 4);
     assert!(total["data"]["stats"]["samples"].get("samplesReadPerStep").is_none() && total.get("warnings").is_none());
     assert_eq!(total["data"]["stats"]["storage"]["seriesRead"], 2);
-    let other = data.ask("query?query=up&time=@20&stats=yes").await.json();
+    let other = data.fetch("query?query=up&time=@20&stats=yes").await.json();
     assert!(other["data"]["stats"].is_object() && other["warnings"][0].as_str().unwrap().contains("deprecated"));
     data.node.stop().await;
 }
@@ -382,8 +382,8 @@ fn rfc3339(ms: i64, zone: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_a_node_answer() {
-    let data = Data::new().await;
+async fn health_and_metrics_pages_respond() {
+    let data = Fixture::new().await;
     let node = &data.node;
     for (path, text) in [
         ("/-/ready", "Metrolith is ready.\n"),

@@ -4,7 +4,7 @@ use metrolith::proto::{prometheus as v1, write_v2 as v2};
 use prost::Message;
 use reqwest::RequestBuilder;
 
-use super::{Reply, Served};
+use super::{Reply, TestNode};
 
 /// The `Content-Type` of remote write 2.0.
 pub(super) const V2: &str = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
@@ -70,7 +70,7 @@ impl Request2 {
     }
 }
 
-impl Served {
+impl TestNode {
     fn post_write(&self, content_type: &str, body: Vec<u8>) -> RequestBuilder {
         let post = self.client.post(format!("{}/api/v1/write", self.url)).body(body);
         post.header("Content-Type", content_type).header("Content-Encoding", "snappy")
@@ -96,7 +96,7 @@ impl Served {
 impl Reply {
     /// Returns the status and the numbers of written samples, histograms and exemplars.
     pub(super) fn written(&self) -> (u16, [&str; 3]) {
-        let count = |what: &str| self.header(&format!("X-Prometheus-Remote-Write-{what}-Written"));
+        let count = |kind: &str| self.header(&format!("X-Prometheus-Remote-Write-{kind}-Written"));
         (self.status, [count("Samples"), count("Histograms"), count("Exemplars")])
     }
 }

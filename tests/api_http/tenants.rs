@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::requests::metric;
-use crate::{Reply, Served, now_ms};
+use crate::{Reply, TestNode, now_ms};
 
 /// Starts a node that monitors itself every second, with stored samples of two tenants and rejected ones of a third.
-async fn watched(dir: &Path, owner: &[(&str, &str)]) -> Served {
+async fn monitored_node(dir: &Path, owner: &[(&str, &str)]) -> TestNode {
     let often = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
-    let node = Served::start_with(dir, &[&often[..], owner].concat(), &[]).await;
+    let node = TestNode::start_with(dir, &[&often[..], owner].concat(), &[]).await;
     for tenant in ["customer", "victim"] {
         assert_eq!(node.write_as(tenant, vec![metric("m", &[(now_ms(), 1.0)])]).await.status, 204);
     }
@@ -18,17 +18,17 @@ async fn watched(dir: &Path, owner: &[(&str, &str)]) -> Served {
     node
 }
 
-async fn self_metrics(node: &Served, tenant: &str) -> Reply {
+async fn self_metrics(node: &TestNode, tenant: &str) -> Reply {
     let pattern = [("metric_name_pattern", "metrolith_(written|rejected)_samples.*")];
-    node.ask_as(Some(tenant), "status/self_metrics", &pattern).await
+    node.api_get_as(Some(tenant), "status/self_metrics", &pattern).await
 }
 
 /// Waits until the node's metrics stored for `viewer` mention the tenant `expected`.
-async fn stored_names(node: &Served, asking: &str, expected: &str) {
+async fn stored_names(node: &TestNode, viewer: &str, expected: &str) {
     let query = "count by (tenant) (metrolith_written_samples_total)";
     let mut found = String::new();
     for _ in 0..300 {
-        found = node.instant_as(Some(asking), query, now_ms()).await;
+        found = node.instant_as(Some(viewer), query, now_ms()).await;
         if found.contains(expected) {
             return;
         }
@@ -38,18 +38,18 @@ async fn stored_names(node: &Served, asking: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_is_told_nothing_about_others() {
+async fn a_tenant_sees_no_metrics_about_other_tenants() {
     let dir = tempfile::tempdir().unwrap();
-    let node = watched(dir.path(), &[]).await;
+    let node = monitored_node(dir.path(), &[]).await;
     // The tenant's first samples are the node's own metrics; the next collection counts them.
     stored_names(&node, "anonymous", "anonymous").await;
     let stored = node.instant_as(None, "{tenant=~\"customer|victim|made-up\"}", now_ms()).await;
     assert!(!stored.contains("customer") && !stored.contains("victim"), "{stored}");
     let refused = node.instant_as(None, "metrolith_rejected_samples_total", now_ms()).await;
     assert!(!refused.contains("too_far_in_future"), "{refused}");
-    for asking in ["customer", "anonymous"] {
-        let told = self_metrics(&node, asking).await;
-        assert!(told.status == 200 && told.body.contains(asking) && !told.body.contains("victim"), "{told:?}");
+    for viewer in ["customer", "anonymous"] {
+        let reply = self_metrics(&node, viewer).await;
+        assert!(reply.status == 200 && reply.body.contains(viewer) && !reply.body.contains("victim"), "{reply:?}");
     }
     let page = node.get("/metrics").await.body;
     assert!(page.contains("metrolith_written_samples_total{tenant=\"victim\"} 1\n"), "{page}");
@@ -59,12 +59,12 @@ async fn a_tenant_is_told_nothing_about_others() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_tenant_of_the_operators_is_told_everything() {
+async fn the_operators_tenant_sees_metrics_about_all_tenants() {
     let dir = tempfile::tempdir().unwrap();
-    let node = watched(dir.path(), &[("self_monitoring.tenant", "ops")]).await;
+    let node = monitored_node(dir.path(), &[("self_monitoring.tenant", "ops")]).await;
     stored_names(&node, "ops", "victim").await;
-    let told = self_metrics(&node, "ops").await;
-    assert!(told.body.contains("customer") && told.body.contains("victim"), "{told:?}");
+    let reply = self_metrics(&node, "ops").await;
+    assert!(reply.body.contains("customer") && reply.body.contains("victim"), "{reply:?}");
     assert!(!self_metrics(&node, "customer").await.body.contains("victim"));
     let elsewhere = node.instant_as(None, "metrolith_written_samples_total", now_ms()).await;
     assert!(!elsewhere.contains("metrolith"), "{elsewhere}");

@@ -8,12 +8,12 @@ use metrolith::config::Limits;
 use metrolith::model::{TenantId, stale_nan};
 use metrolith::proto::prometheus::{self as v1, metric_metadata::MetricType};
 use metrolith::proto::write_v2 as v2;
-use metrolith::store::layout::{Spelling, TableDir};
+use metrolith::store::layout::{DirEncoding, TableDir};
 use metrolith::store::{self, Bucket, Tables};
 use prost::Message;
 
 use super::requests::{Request2, V2, body, compress, metric, series};
-use super::{Served, now_ms, seconds};
+use super::{TestNode, now_ms, seconds};
 
 const STORED: u16 = 204;
 
@@ -67,7 +67,7 @@ fn custom_histogram(t: i64) -> v2::Histogram {
     }
 }
 
-async fn write_version_1(node: &Served, t: i64) {
+async fn write_version_1(node: &TestNode, t: i64) {
     let mut histogram = metric("h_int", &[]);
     histogram.histograms.push(integer_histogram(t));
     let mut with_exemplar = series(&[("__name__", "one"), ("job", "a")], &[(t, 1.0), (t + 10_000, 1.5)]);
@@ -85,7 +85,7 @@ async fn write_version_1(node: &Served, t: i64) {
     assert_eq!((reply.written(), reply.body.as_str()), ((STORED, ["4", "1", "1"]), ""));
 }
 
-async fn write_version_2(node: &Served, t: i64) {
+async fn write_version_2(node: &TestNode, t: i64) {
     let mut request = Request2::new();
     let (help, unit) = (request.symbol("Counts twos"), request.symbol("twos"));
     let exemplar = v2::Exemplar { labels_refs: request.labels(&[("trace_id", "def")]), value: 3.0, timestamp: t };
@@ -109,7 +109,7 @@ async fn write_version_2(node: &Served, t: i64) {
 }
 
 /// Checks that all written data is returned, whether it is in heads or in blocks.
-async fn check_everything(node: &Served, t: i64) {
+async fn check_everything(node: &TestNode, t: i64) {
     let (at, later) = (seconds(t), seconds(t + 10_000));
     let sample =
         |labels: &str, value: &str, when: &str| format!(r#"[{{"metric":{{{labels}}},{value}}}]"#).replace('@', when);
@@ -162,7 +162,7 @@ async fn check_everything(node: &Served, t: i64) {
     ] {
         assert_eq!(node.instant(query, when).await, expected, "{query}");
     }
-    let about = node.ask("metadata", &[]).await;
+    let about = node.api_get("metadata", &[]).await;
     assert_eq!(
         about.body,
         r#"{"status":"success","data":{"one":[{"type":"gauge","help":"The first \"one\"","unit":""}],"two_total":[{"type":"counter","help":"Counts twos","unit":"twos"}]}}"#
@@ -170,9 +170,9 @@ async fn check_everything(node: &Served, t: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_is_read_at_once_after_a_flush_and_after_a_restart() {
+async fn acknowledged_writes_are_readable_immediately_and_after_flush_and_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     let t = recent();
     write_version_1(&node, t).await;
     write_version_2(&node, t).await;
@@ -184,7 +184,7 @@ async fn what_is_acknowledged_is_read_at_once_after_a_flush_and_after_a_restart(
     node.flush().await;
     check_everything(&node, t).await;
     node.stop().await;
-    let node = Served::start(dir.path()).await;
+    let node = TestNode::start(dir.path()).await;
     check_everything(&node, t).await;
     // This window is already flushed, so these fall into a late generation; the sample committed first wins.
     for value in [1.0, 9.0] {
@@ -206,7 +206,7 @@ async fn what_is_acknowledged_is_read_at_once_after_a_flush_and_after_a_restart(
 async fn starts_are_in_the_table(bucket: &std::path::Path, t: i64) {
     let bucket = Bucket::open_dir(bucket).unwrap();
     let tables = Tables::new(bucket.clone(), store::Metrics::default());
-    let table = tables.latest(&TableDir::new(&TenantId::anonymous(), Spelling::At)).await.unwrap();
+    let table = tables.latest(&TableDir::new(&TenantId::anonymous(), DirEncoding::At)).await.unwrap();
     let mut starts = Vec::new();
     for block in table.blocks() {
         let file = |f: &store::catalog::snapshot::BlockFile| FileRef {
@@ -226,9 +226,9 @@ async fn starts_are_in_the_table(bucket: &std::path::Path, t: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_write_request_is_refused_as_a_whole() {
+async fn malformed_write_requests_are_rejected_entirely() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Served::start_with(dir.path(), &[("write.max_body_bytes", "64KiB")], &[]).await;
+    let node = TestNode::start_with(dir.path(), &[("write.max_body_bytes", "64KiB")], &[]).await;
     let good = body(vec![metric("m", &[(recent(), 1.0)])]);
     for content_type in
         ["application/json", "text/plain", "application/x-protobuf;proto=io.prometheus.write.v3.Request"]
@@ -242,7 +242,7 @@ async fn what_is_no_write_request_is_refused_as_a_whole() {
     assert_eq!(gzip.send().await.unwrap().status(), 415);
 
     let inflated = [&[0xff, 0xff, 0x03][..], &[0; 10]].concat();
-    for (what, bytes, words) in [
+    for (case, bytes, fragment) in [
         ("no snappy", b"\xff\xff\xff\xff\xff\xff not snappy".to_vec(), "snappy"),
         ("an impossible declared length", inflated, "declare"),
         ("no protobuf", compress(b"\x0a\xff\xff\xff\xff\x0f"), "decode write request"),
@@ -250,8 +250,8 @@ async fn what_is_no_write_request_is_refused_as_a_whole() {
         ("a body that grows too long", compress(&vec![0; 65 << 10]), "the limit is 65536"),
     ] {
         let reply = node.send("application/x-protobuf", bytes).await;
-        assert_eq!(reply.status, 400, "{what}: {}", reply.body);
-        assert!(reply.body.contains(words), "{what}: {}", reply.body);
+        assert_eq!(reply.status, 400, "{case}: {}", reply.body);
+        assert!(reply.body.contains(fragment), "{case}: {}", reply.body);
     }
     assert_eq!(node.instant(r#"{__name__=~".+"}"#, now_ms()).await, "[]");
     // The alternative write endpoints also work.
@@ -268,7 +268,7 @@ async fn what_is_no_write_request_is_refused_as_a_whole() {
 async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("limits.max_label_names_per_series", "3"), ("limits.max_label_value_length", "40")];
-    let node = Served::start_with(dir.path(), &settings, &[]).await;
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     let t = recent();
     assert_eq!(node.write(vec![metric("old", &[(t, 1.0)])]).await.status, STORED);
     let many: Vec<(&str, &str)> = vec![("__name__", "many"), ("a", "1"), ("b", "1"), ("c", "1")];
@@ -317,7 +317,7 @@ async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
 }
 
 /// Sends a histogram with inconsistent buckets, a label with an invalid symbol reference, and a valid series.
-async fn bad_series_of_version_2_are_named(node: &Served, t: i64) {
+async fn bad_series_of_version_2_are_named(node: &TestNode, t: i64) {
     let of = |h: v2::Histogram| v2::TimeSeries { histograms: vec![h], ..v2::TimeSeries::default() };
     let sample = v2::Sample { value: 1.0, timestamp: t, start_timestamp: 0 };
     let mut request = Request2::new();
@@ -335,7 +335,7 @@ async fn bad_series_of_version_2_are_named(node: &Served, t: i64) {
 async fn tenants_see_only_their_own_and_their_limits_are_exact() {
     let dir = tempfile::tempdir().unwrap();
     let limited = Limits { max_global_series_per_user: 10, ..Limits::default() };
-    let node = Served::start_with(dir.path(), &[], &[("limited", limited)]).await;
+    let node = TestNode::start_with(dir.path(), &[], &[("limited", limited)]).await;
     let t = recent();
     for (tenant, value) in [("team-a", 1.0), ("team-b", 2.0)] {
         assert_eq!(node.write_as(tenant, vec![metric("m", &[(t, value)])]).await.status, STORED);
@@ -345,10 +345,10 @@ async fn tenants_see_only_their_own_and_their_limits_are_exact() {
     assert_eq!(node.instant_as(Some("team-a"), "m", t).await, only("1"));
     assert_eq!(node.instant_as(Some("team-b"), "m", t).await, only("2"));
     assert_eq!(node.instant("m", t).await, "[]");
-    let reply = node.ask_as(Some("team-a"), "label/__name__/values", &[]).await;
+    let reply = node.api_get_as(Some("team-a"), "label/__name__/values", &[]).await;
     assert_eq!(reply.body, r#"{"status":"success","data":["m"]}"#);
     for bad in ["a/b", "..", "a|b", ""] {
-        let reply = node.ask_as(Some(bad), "query", &[("query", "1")]).await;
+        let reply = node.api_get_as(Some(bad), "query", &[("query", "1")]).await;
         assert_eq!(reply.status, 400, "{bad:?}");
         assert!(reply.json()["error"].as_str().unwrap().starts_with("X-Scope-OrgID: tenant id"), "{}", reply.body);
         assert_eq!(node.write_as(bad, vec![metric("m", &[(t, 1.0)])]).await.status, 400, "{bad:?}");

@@ -13,7 +13,7 @@ use support::{free_port, until};
 use super::*;
 
 /// Allows for debug builds on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Nodes by number, with the same `join` list and bucket.
 struct Nodes {
@@ -71,13 +71,13 @@ impl Nodes {
 
     async fn ready(&mut self, n: usize) {
         let url = format!("http://127.0.0.1:{}/-/ready", self.ports[n].0);
-        self.running[n].as_mut().unwrap().ready(&url, PATIENCE).await;
+        self.running[n].as_mut().unwrap().ready(&url, TIMEOUT).await;
     }
 
     /// Waits until the node's log contains `needle`.
-    async fn says(&self, n: usize, what: &str) {
+    async fn wait_for_log(&self, n: usize, needle: &str) {
         let log = self.home(n).join("metrolith.log");
-        until(what, PATIENCE, || async { read(&log).contains(what).then_some(()) }).await;
+        until(needle, TIMEOUT, || async { read(&log).contains(needle).then_some(()) }).await;
     }
 
     /// Returns the cluster status that a node reports.
@@ -98,24 +98,24 @@ fn names(status: &Value) -> BTreeSet<String> {
 
 /// Waits until node `n` reports that every group has a leader and replicas on exactly these nodes. State that only a
 /// leader has would be lost with it.
-async fn rests_on(nodes: &Nodes, n: usize, expected: [&str; 3]) {
-    until("the groups to have their replicas", PATIENCE, || async {
+async fn wait_for_replicas(nodes: &Nodes, n: usize, expected: [&str; 3]) {
+    until("the groups to have their replicas", TIMEOUT, || async {
         let status = nodes.status(n).await;
         // Ids are assigned in join order, which is not deterministic.
         let name = |id: &Value| list(&status, "/nodes").iter().find(|node| node["id"] == *id)?["name"].as_str();
-        let rests = |group: &Value| {
+        let is_placed = |group: &Value| {
             let members = group["members"].as_array().into_iter().flatten();
             members.filter_map(|m| name(&m["node"])).collect::<BTreeSet<&str>>() == BTreeSet::from(expected)
         };
-        list(&status, "/groups").iter().all(|group| rests(group) && group["leader"].is_u64()).then_some(())
+        list(&status, "/groups").iter().all(|group| is_placed(group) && group["leader"].is_u64()).then_some(())
     })
     .await;
 }
 
 /// Waits until node `n` lists exactly these nodes.
-async fn knows(nodes: &Nodes, n: usize, expected: &[&str]) -> Value {
+async fn wait_for_nodes(nodes: &Nodes, n: usize, expected: &[&str]) -> Value {
     let expected: BTreeSet<String> = expected.iter().map(|e| (*e).to_owned()).collect();
-    until("the node to know the others", PATIENCE, || async {
+    until("the node to know the others", TIMEOUT, || async {
         let status = nodes.status(n).await;
         (names(&status) == expected).then_some(status)
     })
@@ -123,17 +123,17 @@ async fn knows(nodes: &Nodes, n: usize, expected: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_disk_never_makes_another() {
+async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_its_disk() {
     let mut nodes = Nodes::new(3);
     nodes.start(0);
     nodes.start(1);
-    nodes.says(0, "before creating the cluster").await;
+    nodes.wait_for_log(0, "before creating the cluster").await;
     assert!(!nodes.home(0).join("data/raft").exists(), "bootstrapped before all listed nodes responded");
     nodes.start(2);
     for n in 0..3 {
         nodes.ready(n).await;
     }
-    let first = knows(&nodes, 0, &["n0", "n1", "n2"]).await;
+    let first = wait_for_nodes(&nodes, 0, &["n0", "n1", "n2"]).await;
     let first = string(&first, "/cluster").to_owned();
     for n in [1, 2] {
         assert_eq!(string(&nodes.status(n).await, "/cluster"), first);
@@ -141,7 +141,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     for page in ["/-/healthy", "/-/ready"] {
         assert_eq!(nodes.api(0).get(page).await.unwrap().0, 200);
     }
-    let page = until("a node that counts what it writes", PATIENCE, || async {
+    let page = until("a node that counts what it writes", TIMEOUT, || async {
         let page = nodes.api(0).get("/metrics").await.unwrap().1;
         page.contains("metrolith_written_samples_total{").then_some(page)
     });
@@ -150,16 +150,16 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     // A second node with the name and address of a running one does not replace it.
     let twin = nodes.twin(1);
     let log = nodes.dir.path().join("twin/metrolith.log");
-    until("the twin to be refused", PATIENCE, || async {
+    until("the twin to be refused", TIMEOUT, || async {
         read(&log).contains("two nodes were given one address").then_some(())
     })
     .await;
     drop(twin);
-    knows(&nodes, 0, &["n0", "n1", "n2"]).await;
+    wait_for_nodes(&nodes, 0, &["n0", "n1", "n2"]).await;
 
     // All nodes stop, and the first restarts with an empty disk. It reaches no peer and must wait.
     for n in 0..3 {
-        rests_on(&nodes, n, ["n0", "n1", "n2"]).await;
+        wait_for_replicas(&nodes, n, ["n0", "n1", "n2"]).await;
     }
     for n in 0..3 {
         nodes.kill(n);
@@ -167,7 +167,7 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     nodes.lose_disk(0);
     std::fs::remove_file(nodes.home(0).join("metrolith.log")).unwrap();
     nodes.start(0);
-    nodes.says(0, "cannot join yet").await;
+    nodes.wait_for_log(0, "cannot join yet").await;
     assert!(!nodes.home(0).join("data/raft").exists(), "it bootstrapped a second cluster");
     // The others are already members and restart without joining. They admit it as a replacement for its old identity.
     nodes.start(1);
@@ -175,17 +175,17 @@ async fn nodes_with_one_list_become_one_cluster_and_a_first_node_that_lost_its_d
     for n in 0..3 {
         nodes.ready(n).await;
     }
-    let now = knows(&nodes, 0, &["n0-lost-1", "n1", "n2", "n0"]).await;
+    let now = wait_for_nodes(&nodes, 0, &["n0-lost-1", "n1", "n2", "n0"]).await;
     assert_eq!(string(&now, "/cluster"), first, "the same cluster");
     let lost = list(&now, "/nodes").iter().find(|node| string(node, "/name") == "n0-lost-1").unwrap();
     assert!(lost["replicas"] == 0 && lost["votesInMeta"] == false, "ready, but the old node has replicas: {lost}");
-    rests_on(&nodes, 0, ["n0", "n1", "n2"]).await;
+    wait_for_replicas(&nodes, 0, ["n0", "n1", "n2"]).await;
     let form = [("content-type", "application/x-www-form-urlencoded")];
     let removed = || async {
-        let answer =
+        let response =
             nodes.api(1).post("/api/v1/admin/cluster/remove", &form, b"node=n0-lost-1".to_vec()).await.unwrap();
-        (answer.0 < 300).then_some(())
+        (response.0 < 300).then_some(())
     };
-    until("the old node to be removed", PATIENCE, removed).await;
-    knows(&nodes, 0, &["n1", "n2", "n0"]).await;
+    until("the old node to be removed", TIMEOUT, removed).await;
+    wait_for_nodes(&nodes, 0, &["n1", "n2", "n0"]).await;
 }

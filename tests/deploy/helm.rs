@@ -15,9 +15,9 @@ fn helm(arguments: &[&str]) -> Option<Output> {
 /// The objects of a release, by kind and name.
 fn objects(values: &[&str]) -> Option<BTreeMap<(String, String), Value>> {
     let chart = path("helm/metrolith");
-    let made = helm(&[&["template", "metrolith", chart.to_str().unwrap()], values].concat())?;
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    let text = String::from_utf8(made.stdout).unwrap();
+    let rendered = helm(&[&["template", "metrolith", chart.to_str().unwrap()], values].concat())?;
+    assert!(rendered.status.success(), "{}", String::from_utf8_lossy(&rendered.stderr));
+    let text = String::from_utf8(rendered.stdout).unwrap();
     let documents = text.split("\n---\n").filter(|part| part.contains("kind:"));
     let objects = documents.map(|part| serde_saphyr::from_str(part.trim_start_matches("---\n")).unwrap());
     Some(objects.map(|object: Value| (key(&object), object)).collect())
@@ -36,14 +36,14 @@ fn config(objects: &BTreeMap<(String, String), Value>) -> Config {
 }
 
 #[test]
-fn the_chart_makes_what_the_manifests_have() {
-    let Some(made) = objects(&["--set", "image.repository=metrolith"]) else { return };
+fn the_chart_renders_the_plain_manifests() {
+    let Some(rendered) = objects(&["--set", "image.repository=metrolith"]) else { return };
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     let files = strings(&kustomization, "/resources");
     let manifests: Vec<Value> = files.iter().flat_map(|file| yaml(&format!("kubernetes/{file}"))).collect();
-    assert_eq!(made.len(), manifests.len() + 1, "the manifests plus the ConfigMap");
+    assert_eq!(rendered.len(), manifests.len() + 1, "the manifests plus the ConfigMap");
     for manifest in manifests {
-        let mut object = made[&key(&manifest)].clone();
+        let mut object = rendered[&key(&manifest)].clone();
         let annotations = object.pointer_mut("/spec/template/metadata/annotations");
         if let Some(annotations) = annotations.and_then(Value::as_object_mut) {
             assert!(annotations.remove("checksum/config").is_some());
@@ -51,7 +51,7 @@ fn the_chart_makes_what_the_manifests_have() {
         assert_eq!(object, manifest);
     }
     let file = Config::load(Some(&path("kubernetes/metrolith.yaml")), &|_| None, &[]).unwrap().config;
-    assert_eq!(config(&made).to_yaml(), file.to_yaml());
+    assert_eq!(config(&rendered).to_yaml(), file.to_yaml());
 }
 
 #[test]
@@ -59,17 +59,17 @@ fn settings_secrets_and_sizes_come_from_the_values() {
     let values =
         ["replicas=5", "tlsSecret=certs", "config.limits.retention=400d", "config.overrides.team.retention=30d"];
     let values: Vec<&str> = values.iter().flat_map(|value| ["--set", value]).collect();
-    let Some(made) = objects(&values) else { return };
-    let config = config(&made);
+    let Some(rendered) = objects(&values) else { return };
+    let config = config(&rendered);
     assert_eq!(config.join.split(',').count(), 5);
     assert_eq!(config.grpc_tls.cert_file, "/etc/metrolith-tls/tls.crt");
     assert_eq!((config.limits.retention.as_secs(), config.overrides.len()), (400 * 86_400, 1));
-    let set = &made[&("StatefulSet".to_owned(), "metrolith".to_owned())];
+    let set = &rendered[&("StatefulSet".to_owned(), "metrolith".to_owned())];
     assert_eq!(string(set, "/spec/template/spec/volumes/1/secret/secretName"), "certs");
 }
 
 #[test]
-fn helm_finds_nothing_wrong_and_refuses_values_that_do_not_exist() {
+fn the_chart_passes_lint_and_rejects_unknown_values() {
     let chart = path("helm/metrolith");
     let chart = chart.to_str().unwrap();
     let Some(lint) = helm(&["lint", "--strict", chart]) else { return };

@@ -36,8 +36,8 @@ fn images_are_pinned_and_the_compiler_is_new_enough() {
         assert!(from.starts_with("${"), "{from}: named by an ARG, so that a digest can be given");
     }
     let manifest = include_str!("../../Cargo.toml");
-    let least = manifest.lines().find_map(|l| l.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
-    assert!(all("ARG")[0].contains(&format!("/rust:{least}.")), "Cargo.toml requires {least}");
+    let min_version = manifest.lines().find_map(|l| l.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
+    assert!(all("ARG")[0].contains(&format!("/rust:{min_version}.")), "Cargo.toml requires {min_version}");
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn everything_that_is_compiled_is_in_the_context() {
 }
 
 #[test]
-fn the_image_runs_the_binary_as_nobody_special() {
+fn the_image_runs_the_binary_as_an_unprivileged_user() {
     assert_eq!(one("USER"), format!("{USER}:{USER}"));
     assert_eq!((one("STOPSIGNAL"), one("VOLUME")), ("SIGTERM".to_owned(), DATA.to_owned()));
     assert!(all("COPY").contains(&format!("--from=build --chown={USER}:{USER} /out/data {DATA}")));

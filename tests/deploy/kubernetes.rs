@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::*;
 
 /// The maximum shutdown time after SIGTERM, in seconds (docs/operations.md).
-const STOP: u64 = 30;
+const SHUTDOWN_SECONDS: u64 = 30;
 
 /// The kinds in use, with their API versions and required fields.
 const KINDS: [(&str, &str, &[&str]); 4] = [
@@ -48,8 +48,8 @@ fn manifests_fit_the_schemas_of_kubernetes() {
     for file in strings(&kustomization, "/resources") {
         let checked =
             Command::new(&validate).arg("--strict").arg(path(&format!("kubernetes/{file}"))).output().unwrap();
-        let said = [checked.stdout, checked.stderr].map(|said| String::from_utf8(said).unwrap()).concat();
-        assert!(checked.status.success() && said.contains("passed"), "{file}: {said}");
+        let printed = [checked.stdout, checked.stderr].map(|printed| String::from_utf8(printed).unwrap()).concat();
+        assert!(checked.status.success() && printed.contains("passed"), "{file}: {printed}");
     }
 }
 
@@ -90,7 +90,7 @@ fn pod(set: &Value, number: u64, zone: &str) -> Config {
 }
 
 #[test]
-fn the_lines_about_tls_turn_it_on() {
+fn uncommenting_the_tls_lines_enables_tls() {
     let config = text("kubernetes/metrolith.yaml").replace("# grpc_tls: ", "grpc_tls: ");
     let (set, file) = (
         text("kubernetes/statefulset.yaml").replace("# - {name: tls, ", "- {name: tls, "),
@@ -178,7 +178,7 @@ fn ports_have_the_same_names_everywhere() {
 }
 
 #[test]
-fn probes_ask_for_pages_of_the_server_and_a_stop_has_its_time() {
+fn probes_use_existing_routes_and_the_grace_period_covers_shutdown() {
     let set = set();
     let container = container(&set);
     let expected = [("startupProbe", "/-/healthy"), ("livenessProbe", "/-/healthy"), ("readinessProbe", "/-/ready")];
@@ -188,14 +188,14 @@ fn probes_ask_for_pages_of_the_server_and_a_stop_has_its_time() {
         assert_is_route(page);
     }
     let number = |pointer: &str| at(container, pointer).as_u64().unwrap();
-    let patience = number("/startupProbe/periodSeconds") * number("/startupProbe/failureThreshold");
-    assert!(patience >= 600, "the startup probe must allow for waiting to join: {patience} s");
+    let timeout = number("/startupProbe/periodSeconds") * number("/startupProbe/failureThreshold");
+    assert!(timeout >= 600, "the startup probe must allow for waiting to join: {timeout} s");
     let grace = at(&set, "/spec/template/spec/terminationGracePeriodSeconds").as_u64().unwrap();
-    assert!(grace >= number("/lifecycle/preStop/sleep/seconds") + STOP + 10, "{grace} s");
+    assert!(grace >= number("/lifecycle/preStop/sleep/seconds") + SHUTDOWN_SECONDS + 10, "{grace} s");
 }
 
 #[test]
-fn a_pod_may_do_little_and_its_data_is_on_its_volume() {
+fn pods_are_unprivileged_and_keep_data_on_their_volume() {
     let set = set();
     let (spec, container) = (at(&set, "/spec/template/spec"), container(&set));
     let pod = at(spec, "/securityContext");

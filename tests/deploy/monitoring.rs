@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::*;
 
 /// Metrics that come from scraping or other programs, not from nodes.
-const OTHERS: [&str; 1] = ["up"];
+const EXTERNAL_METRICS: [&str; 1] = ["up"];
 /// The suffixes of a histogram's series.
-const PARTS: [&str; 3] = ["_bucket", "_count", "_sum"];
+const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_count", "_sum"];
 
 /// Alerts that the nodes evaluate, and those that only Prometheus can.
 const ALERTS: [&str; 2] = ["compose/alerts.yml", "compose/majority.yml"];
@@ -48,20 +48,21 @@ fn metrics_of(expression: &str) -> BTreeSet<String> {
 
 /// Whether a page of metrics has a family of this name.
 fn has(page: &str, name: &str) -> bool {
-    let family = PARTS.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
+    let family = HISTOGRAM_SUFFIXES.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
     [family, name].iter().any(|n| page.contains(&format!("# TYPE {n} ")))
 }
 
 /// Fails for alerts and panels over metrics that a node does not have.
 pub fn assert_has_metrics(page: &str) {
-    let asked: BTreeSet<String> = expressions().iter().flat_map(|e| metrics_of(e)).collect();
-    assert!(asked.len() > 10, "{asked:?}");
-    let missing: Vec<&String> = asked.iter().filter(|n| !OTHERS.contains(&n.as_str()) && !has(page, n)).collect();
+    let used: BTreeSet<String> = expressions().iter().flat_map(|e| metrics_of(e)).collect();
+    assert!(used.len() > 10, "{used:?}");
+    let missing: Vec<&String> =
+        used.iter().filter(|n| !EXTERNAL_METRICS.contains(&n.as_str()) && !has(page, n)).collect();
     assert!(missing.is_empty(), "no node has {missing:?}");
 }
 
 #[test]
-fn every_alert_says_what_is_wrong_and_how_bad_it_is() {
+fn every_alert_has_a_summary_and_a_severity() {
     for alerts in ALERTS.map(|file| yaml(file).remove(0)) {
         for rule in list(&alerts, "/groups/0/rules") {
             metrics_of(string(rule, "/expr"));
@@ -74,8 +75,8 @@ fn every_alert_says_what_is_wrong_and_how_bad_it_is() {
 #[test]
 fn prometheus_accepts_its_configuration_and_alerts() {
     let Some(promtool) = support::tool("promtool") else { return };
-    for (what, file) in [("config", "compose/prometheus.yml"), ("rules", ALERTS[0]), ("rules", ALERTS[1])] {
-        let out = Command::new(&promtool).args(["check", what]).arg(path(file)).output().unwrap();
+    for (subcommand, file) in [("config", "compose/prometheus.yml"), ("rules", ALERTS[0]), ("rules", ALERTS[1])] {
+        let out = Command::new(&promtool).args(["check", subcommand]).arg(path(file)).output().unwrap();
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&[out.stdout, out.stderr].concat()));
     }
 }

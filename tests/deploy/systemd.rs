@@ -70,7 +70,7 @@ fn settings_that_are_commented_out_exist() {
 }
 
 #[test]
-fn a_node_that_fails_is_started_again_and_one_that_stops_has_its_time() {
+fn the_unit_restarts_on_failure_and_allows_time_for_shutdown() {
     assert_eq!(service("Restart"), ["on-failure"]);
     assert!(service("TimeoutStopSec")[0].parse::<u32>().unwrap() >= 40);
     assert!(service("LimitNOFILE")[0].parse::<u32>().unwrap() >= 65536);
@@ -81,7 +81,7 @@ fn a_node_that_fails_is_started_again_and_one_that_stops_has_its_time() {
 }
 
 #[test]
-fn systemd_understands_the_unit_and_finds_little_exposed() {
+fn the_unit_passes_systemd_verify_and_security() {
     let Some(analyze) = systemd_analyze() else { return };
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("metrolith.service");
@@ -94,9 +94,9 @@ fn systemd_understands_the_unit_and_finds_little_exposed() {
         [&["verify", "--man=no", unit][..], &["security", "--offline=true", "--threshold=20", "--no-pager", unit]]
     {
         let out = Command::new(&analyze).args(arguments).output().unwrap();
-        let said = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
-        assert!(out.status.success(), "{arguments:?}: {said}");
-        assert!(arguments[0] != "verify" || said.is_empty(), "{said}");
+        let printed = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
+        assert!(out.status.success(), "{arguments:?}: {printed}");
+        assert!(arguments[0] != "verify" || printed.is_empty(), "{printed}");
     }
 }
 

@@ -7,26 +7,26 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::questions::{Mark, Ways};
-use crate::support::http::Refusal;
+use super::questions::{Mark, QueryModes};
+use crate::support::http::ErrorResponse;
 
 /// The `data` of a response, or its error.
-pub type Answer = Result<Value, Refusal>;
+pub type ApiResult = Result<Value, ErrorResponse>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Way {
+pub enum QueryMode {
     Instant,
     Range,
 }
 
 /// The prefix that 2.42 omits when it rejects a range query.
-const NAMED: &str = "invalid parameter \"query\": ";
+const ERROR_PREFIX: &str = "invalid parameter \"query\": ";
 
 /// Describes how a pair of responses violates its mark, if it does.
-pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<String> {
+pub fn check_responses(mark: &Mark, mode: QueryMode, ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let theirs = &match theirs {
-        Err(refusal) if way == Way::Range && refusal.kind == "bad_data" => {
-            Err(Refusal { text: format!("{NAMED}{}", refusal.text), ..refusal.clone() })
+        Err(refusal) if mode == QueryMode::Range && refusal.kind == "bad_data" => {
+            Err(ErrorResponse { text: format!("{ERROR_PREFIX}{}", refusal.text), ..refusal.clone() })
         }
         theirs => theirs.clone(),
     };
@@ -34,14 +34,18 @@ pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<St
         Mark::Exact => difference(ours, theirs, 0.0),
         Mark::Near => difference(ours, theirs, 1e-9),
         Mark::Ordered => {
-            difference(ours, theirs, 0.0).or_else(|| (way == Way::Instant).then(|| order(ours, theirs))?)
+            difference(ours, theirs, 0.0).or_else(|| (mode == QueryMode::Instant).then(|| order(ours, theirs))?)
         }
         Mark::Error if theirs.is_ok() => Some("Prometheus accepts the query".to_owned()),
         Mark::Error => difference(ours, theirs, 0.0),
         Mark::OtherWords => other_words(ours, theirs),
-        Mark::Differs(name, ways) => {
-            let shows =
-                matches!((ways, way), (Ways::Both, _) | (Ways::Instant, Way::Instant) | (Ways::Range, Way::Range));
+        Mark::Differs(name, modes) => {
+            let shows = matches!(
+                (modes, mode),
+                (QueryModes::Both, _)
+                    | (QueryModes::Instant, QueryMode::Instant)
+                    | (QueryModes::Range, QueryMode::Range)
+            );
             match (shows, difference(ours, theirs, 1e-9)) {
                 (true, None) => Some(format!("the results are equal: `{name}` does not occur")),
                 (true, Some(_)) => None,
@@ -51,7 +55,7 @@ pub fn judge(mark: &Mark, way: Way, ours: &Answer, theirs: &Answer) -> Option<St
     }
 }
 
-fn other_words(ours: &Answer, theirs: &Answer) -> Option<String> {
+fn other_words(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let (Err(ours), Err(theirs)) = (ours, theirs) else {
         return Some(format!("expected two errors: {} and {}", brief(ours), brief(theirs)));
     };
@@ -62,7 +66,7 @@ fn other_words(ours: &Answer, theirs: &Answer) -> Option<String> {
 }
 
 /// Returns the first difference, allowing numbers a relative `tolerance`.
-fn difference(ours: &Answer, theirs: &Answer, tolerance: f64) -> Option<String> {
+fn difference(ours: &ApiResult, theirs: &ApiResult, tolerance: f64) -> Option<String> {
     let (ours, theirs) = match (ours, theirs) {
         (Ok(ours), Ok(theirs)) => (ours, theirs),
         (Err(ours), Err(theirs)) if ours == theirs => return None,
@@ -85,9 +89,9 @@ fn difference(ours: &Answer, theirs: &Answer, tolerance: f64) -> Option<String> 
     Some(format!("{key:?} is {found}, Prometheus has none"))
 }
 
-fn order(ours: &Answer, theirs: &Answer) -> Option<String> {
-    let rows = |answer: &Answer| -> Vec<Value> {
-        let rows = answer.as_ref().map(|data| data["result"].as_array().cloned().unwrap_or_default());
+fn order(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
+    let rows = |response: &ApiResult| -> Vec<Value> {
+        let rows = response.as_ref().map(|data| data["result"].as_array().cloned().unwrap_or_default());
         rows.unwrap_or_default().iter().map(|row| row["metric"].clone()).collect()
     };
     let (ours, theirs) = (rows(ours), rows(theirs));
@@ -123,8 +127,8 @@ fn flat(result: &Value) -> BTreeMap<(String, String), String> {
     out
 }
 
-fn brief(answer: &Answer) -> String {
-    match answer {
+fn brief(response: &ApiResult) -> String {
+    match response {
         Ok(data) => {
             let text = data.to_string();
             text.char_indices().nth(300).map_or(text.clone(), |(at, _)| format!("{}…", &text[..at]))
@@ -139,13 +143,15 @@ fn the_comparison_notices_differences() {
     let vector = |rows: &[Value]| Ok(serde_json::json!({"resultType": "vector", "result": rows}));
     let scalar = |value: &str| Ok(serde_json::json!({"resultType": "scalar", "result": [1.5, value]}));
     let refused = |kind: &str, text: &str| {
-        Err(Refusal {
+        Err(ErrorResponse {
             status: if kind == "execution" { 422 } else { 400 },
             kind: kind.to_owned(),
             text: text.to_owned(),
         })
     };
-    let fine = |mark: Mark, ours: Answer, theirs: Answer| judge(&mark, Way::Instant, &ours, &theirs).is_none();
+    let fine = |mark: Mark, ours: ApiResult, theirs: ApiResult| {
+        check_responses(&mark, QueryMode::Instant, &ours, &theirs).is_none()
+    };
     let one = |value: &str| vector(&[row(value)]);
     assert!(fine(Mark::Exact, one("1"), one("1")) && !fine(Mark::Exact, one("1"), one("2")));
     assert!(fine(Mark::Near, one("NaN"), one("NaN")) && !fine(Mark::Near, one("NaN"), one("1")));
@@ -161,10 +167,15 @@ fn the_comparison_notices_differences() {
     assert!(fine(Mark::OtherWords, refused("bad_data", "x"), refused("bad_data", "y")));
     assert!(!fine(Mark::OtherWords, refused("bad_data", "x"), refused("bad_data", "x")));
     assert!(!fine(Mark::OtherWords, refused("bad_data", "x"), refused("execution", "y")));
-    let over_range =
-        |ours: &str| judge(&Mark::Error, Way::Range, &refused("bad_data", ours), &refused("bad_data", "x"));
+    let over_range = |ours: &str| {
+        check_responses(&Mark::Error, QueryMode::Range, &refused("bad_data", ours), &refused("bad_data", "x"))
+    };
     assert!(over_range("invalid parameter \"query\": x").is_none() && over_range("x").is_some());
-    let differs = |ways| Mark::Differs("left-open".to_owned(), ways);
-    assert!(fine(differs(Ways::Both), one("1"), one("2")) && !fine(differs(Ways::Both), one("1"), one("1")));
-    assert!(fine(differs(Ways::Range), one("1"), one("1")) && !fine(differs(Ways::Range), one("1"), one("2")));
+    let differs = |modes| Mark::Differs("left-open".to_owned(), modes);
+    assert!(
+        fine(differs(QueryModes::Both), one("1"), one("2")) && !fine(differs(QueryModes::Both), one("1"), one("1"))
+    );
+    assert!(
+        fine(differs(QueryModes::Range), one("1"), one("1")) && !fine(differs(QueryModes::Range), one("1"), one("2"))
+    );
 }

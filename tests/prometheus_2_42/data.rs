@@ -22,7 +22,7 @@ const SCRAPES: std::ops::Range<i64> = -160..9;
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 
 pub fn series() -> Vec<Row<'static>> {
-    let mut all = Made(Vec::new());
+    let mut all = SeriesBuilder(Vec::new());
     all.counters();
     all.gauges();
     all.interrupted();
@@ -33,9 +33,9 @@ pub fn series() -> Vec<Row<'static>> {
     all.0
 }
 
-struct Made(Vec<Row<'static>>);
+struct SeriesBuilder(Vec<Row<'static>>);
 
-impl Made {
+impl SeriesBuilder {
     /// Adds a series; `value` gives the value of a scrape, counted from 0, if there is one.
     fn add(&mut self, name: &'static str, labels: &[(&'static str, &str)], value: impl Fn(i64) -> Option<f64>) {
         let points = SCRAPES.enumerate().filter_map(|(k, at)| Some((NOW + at * INTERVAL + PHASE, value(k as i64)?)));

@@ -21,25 +21,25 @@ pub enum Mark {
     /// `other-words`: both reject it with the same status and type, but different messages.
     OtherWords,
     /// The named difference must occur in these query modes; in the other, results are equal within 1e-9.
-    Differs(String, Ways),
+    Differs(String, QueryModes),
 }
 
 /// The query modes in which a difference occurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ways {
+pub enum QueryModes {
     Both,
     Instant,
     Range,
 }
 
 #[derive(Debug, Clone)]
-pub struct Question {
+pub struct MarkedQuery {
     pub query: String,
     pub mark: Mark,
 }
 
 /// Reads the queries in `tests/prometheus_2_42/<file>`.
-pub fn read(file: &str) -> Vec<Question> {
+pub fn read(file: &str) -> Vec<MarkedQuery> {
     let path = root().join("tests/prometheus_2_42").join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, l)| !l.is_empty() && !l.starts_with('#'));
@@ -55,7 +55,7 @@ pub fn read(file: &str) -> Vec<Question> {
     questions
 }
 
-fn question(line: &str) -> Option<Question> {
+fn question(line: &str) -> Option<MarkedQuery> {
     let (mark, query) = line.split_once(char::is_whitespace)?;
     let mark = match mark {
         "exact" => Mark::Exact,
@@ -64,13 +64,13 @@ fn question(line: &str) -> Option<Question> {
         "error" => Mark::Error,
         "other-words" => Mark::OtherWords,
         name => match name.split_once('/') {
-            None => Mark::Differs(name.to_owned(), Ways::Both),
-            Some((name, "instant")) => Mark::Differs(name.to_owned(), Ways::Instant),
-            Some((name, "range")) => Mark::Differs(name.to_owned(), Ways::Range),
+            None => Mark::Differs(name.to_owned(), QueryModes::Both),
+            Some((name, "instant")) => Mark::Differs(name.to_owned(), QueryModes::Instant),
+            Some((name, "range")) => Mark::Differs(name.to_owned(), QueryModes::Range),
             Some(_) => return None,
         },
     };
-    Some(Question { query: query.trim().to_owned(), mark })
+    Some(MarkedQuery { query: query.trim().to_owned(), mark })
 }
 
 /// Names of the differences that `docs/prometheus.md` explains: its headings in backquotes.

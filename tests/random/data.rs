@@ -203,7 +203,7 @@ fn histograms(name: &'static str) -> impl Strategy<Value = RandomSeries> {
 }
 
 fn histogram() -> impl Strategy<Value = Histogram> {
-    let counts = |most: usize| vec((0..5u8).prop_map(f64::from), 0..most);
+    let counts = |max_len: usize| vec((0..5u8).prop_map(f64::from), 0..max_len);
     let hint = prop_oneof![4 => Just(ResetHint::Unknown), 1 => Just(ResetHint::Gauge)];
     let exponential = (
         select(&[0, 0, 0, 1, 2, -1, 3][..]),

@@ -12,7 +12,7 @@ use super::node::{Node, Setup};
 use super::until;
 
 /// Allows for debug builds on a busy machine.
-const SETTLE: Duration = Duration::from_secs(120);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster and all its nodes, running or stopped, numbered from 0.
 pub struct Cluster {
@@ -30,7 +30,7 @@ impl Cluster {
         for _ in 0..n {
             this.add().await;
         }
-        this.at_rest().await;
+        this.wait_until_converged().await;
         this
     }
 
@@ -78,12 +78,12 @@ impl Cluster {
     }
 
     /// Restarts a stopped node with its existing data.
-    pub async fn start_again(&mut self, n: usize) {
+    pub async fn restart(&mut self, n: usize) {
         self.nodes[n] = Some(self.setups[n].start().await);
     }
 
     /// Restarts stopped nodes concurrently.
-    pub async fn start_all_again(&mut self, which: &[usize]) {
+    pub async fn restart_all(&mut self, which: &[usize]) {
         let started = futures::future::join_all(which.iter().map(|n| self.setups[*n].start())).await;
         for (n, node) in which.iter().zip(started) {
             self.nodes[*n] = Some(node);
@@ -94,8 +94,8 @@ impl Cluster {
     pub fn move_all(&mut self) {
         self.setups = std::mem::take(&mut self.setups).into_iter().map(Setup::moved).collect();
         let addresses: Vec<String> = self.setups.iter().map(Setup::grpc).collect();
-        let told = |setup: Setup| setup.flag("join", &addresses.join(","));
-        self.setups = std::mem::take(&mut self.setups).into_iter().map(told).collect();
+        let with_join = |setup: Setup| setup.flag("join", &addresses.join(","));
+        self.setups = std::mem::take(&mut self.setups).into_iter().map(with_join).collect();
     }
 
     /// Sets a flag of a stopped node.
@@ -122,34 +122,34 @@ impl Cluster {
     }
 
     /// Waits until every group's members match its placement, with as many replicas as the running nodes allow.
-    pub async fn at_rest(&self) {
-        let why = std::sync::Mutex::new(String::new());
-        let rested = until_or("the cluster to converge", SETTLE, || async {
+    pub async fn wait_until_converged(&self) {
+        let reason = std::sync::Mutex::new(String::new());
+        let converged = until_or("the cluster to converge", CONVERGE_TIMEOUT, || async {
             let status = self.status().await?;
-            match restless(&status, self.running().len()) {
+            match unconverged_group(&status, self.running().len()) {
                 None => Some(()),
                 Some(group) => {
-                    *why.lock().unwrap() = group;
+                    *reason.lock().unwrap() = group;
                     None
                 }
             }
         });
-        if rested.await.is_none() {
-            panic!("the cluster does not converge: {}", why.lock().unwrap());
+        if converged.await.is_none() {
+            panic!("the cluster does not converge: {}", reason.lock().unwrap());
         }
     }
 }
 
 async fn until_or<F: Future<Output = Option<()>>>(
-    what: &str,
-    patience: Duration,
-    ask: impl FnMut() -> F,
+    description: &str,
+    timeout: Duration,
+    poll: impl FnMut() -> F,
 ) -> Option<()> {
-    tokio::time::timeout(patience, until(what, patience * 2, ask)).await.ok()
+    tokio::time::timeout(timeout, until(description, timeout * 2, poll)).await.ok()
 }
 
 /// Returns a group that has not converged, if any.
-fn restless(status: &Value, running: usize) -> Option<String> {
+fn unconverged_group(status: &Value, running: usize) -> Option<String> {
     let wanted = status["replication"].as_u64()?.min(running as u64);
     let wanted = if wanted % 2 == 0 { wanted - 1 } else { wanted };
     let groups = status["groups"].as_array()?;

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// An error response of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
+pub struct ErrorResponse {
     pub status: u16,
     /// The `errorType` field.
     pub kind: String,
@@ -47,16 +47,16 @@ impl Api {
         Self::result(self.data_over(query, start_ms, end_ms, step_ms).await?)
     }
 
-    fn result(answer: Result<Value, Refusal>) -> Result<Value, String> {
-        match answer {
+    fn result(response: Result<Value, ErrorResponse>) -> Result<Value, String> {
+        match response {
             Ok(mut data) => Ok(data["result"].take()),
-            Err(Refusal { status, kind, text }) => Err(format!("{status}: {kind}: {text}")),
+            Err(ErrorResponse { status, kind, text }) => Err(format!("{status}: {kind}: {text}")),
         }
     }
 
     /// Runs an instant query; returns its `data` or the API error. The outer error is a transport failure.
-    pub async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, Refusal>, String> {
-        self.ask("query", &[("query", query), ("time", &seconds(time_ms))]).await
+    pub async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, ErrorResponse>, String> {
+        self.post_query("query", &[("query", query), ("time", &seconds(time_ms))]).await
     }
 
     /// Like `data_at`, for a range query.
@@ -66,20 +66,20 @@ impl Api {
         start_ms: i64,
         end_ms: i64,
         step_ms: i64,
-    ) -> Result<Result<Value, Refusal>, String> {
+    ) -> Result<Result<Value, ErrorResponse>, String> {
         let (start, end, step) = (seconds(start_ms), seconds(end_ms), seconds(step_ms));
-        self.ask("query_range", &[("query", query), ("start", &start), ("end", &end), ("step", &step)]).await
+        self.post_query("query_range", &[("query", query), ("start", &start), ("end", &end), ("step", &step)]).await
     }
 
-    async fn ask(&self, path: &str, form: &[(&str, &str)]) -> Result<Result<Value, Refusal>, String> {
-        let answer = self.client.post(format!("{}/api/v1/{path}", self.url)).form(form).send().await;
-        let answer = answer.map_err(|e| format!("{path}: {e:?}"))?;
-        let (status, body) = (answer.status(), answer.text().await.map_err(|e| e.to_string())?);
+    async fn post_query(&self, path: &str, form: &[(&str, &str)]) -> Result<Result<Value, ErrorResponse>, String> {
+        let response = self.client.post(format!("{}/api/v1/{path}", self.url)).form(form).send().await;
+        let response = response.map_err(|e| format!("{path}: {e:?}"))?;
+        let (status, body) = (response.status(), response.text().await.map_err(|e| e.to_string())?);
         let mut reply: Value = serde_json::from_str(&body).map_err(|e| format!("{path}: {status}: {e}: {body}"))?;
         let text = |field: &str| reply[field].as_str().unwrap_or_default().to_owned();
         Ok(match reply["status"].as_str() {
             Some("success") => Ok(reply["data"].take()),
-            _ => Err(Refusal { status: status.as_u16(), kind: text("errorType"), text: text("error") }),
+            _ => Err(ErrorResponse { status: status.as_u16(), kind: text("errorType"), text: text("error") }),
         })
     }
 
@@ -89,25 +89,25 @@ impl Api {
         for (name, value) in headers {
             post = post.header(*name, *value);
         }
-        let answer = post.send().await.map_err(|e| format!("{path}: {e:?}"))?;
-        let status = answer.status().as_u16();
-        Ok((status, answer.text().await.map_err(|e| e.to_string())?))
+        let response = post.send().await.map_err(|e| format!("{path}: {e:?}"))?;
+        let status = response.status().as_u16();
+        Ok((status, response.text().await.map_err(|e| e.to_string())?))
     }
 
     /// Returns the response's status and body.
     pub async fn get(&self, path: &str) -> Result<(u16, String), String> {
-        let answer =
+        let response =
             self.client.get(format!("{}{path}", self.url)).send().await.map_err(|e| format!("{path}: {e:?}"))?;
-        let status = answer.status().as_u16();
-        Ok((status, answer.text().await.map_err(|e| e.to_string())?))
+        let status = response.status().as_u16();
+        Ok((status, response.text().await.map_err(|e| e.to_string())?))
     }
 
     /// Compacts all days and returns the number of merged blocks.
     pub async fn compact(&self) -> u64 {
         let (status, text) = self.post("/api/v1/admin/compact", &[], Vec::new()).await.unwrap();
-        let answer: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact: {status} {text}: {e}"));
-        assert_eq!((status, &answer["data"]["failed"]), (200, &Value::from(0)), "{text}");
-        answer["data"]["blocks"].as_u64().unwrap()
+        let response: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact: {status} {text}: {e}"));
+        assert_eq!((status, &response["data"]["failed"]), (200, &Value::from(0)), "{text}");
+        response["data"]["blocks"].as_u64().unwrap()
     }
 
     /// Closes all windows and waits until they are in the bucket.

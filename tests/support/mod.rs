@@ -45,9 +45,9 @@ pub fn tool(name: &str) -> Option<PathBuf> {
 
 /// Reports that a test is skipped because `name` is missing; panics on CI.
 pub fn missing(name: &str) {
-    let said = format!("{name} is missing: run scripts/tools.sh (make tools)");
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{said}");
-    println!("skipped, {said}");
+    let message = format!("{name} is missing: run scripts/tools.sh (make tools)");
+    assert!(std::env::var("CI").as_deref() != Ok("true"), "{message}");
+    println!("skipped, {message}");
 }
 
 /// Ports for started programs. They lie below the ephemeral range, where an outgoing connection could take a port
@@ -72,13 +72,17 @@ pub fn now_ms() -> i64 {
 }
 
 /// Polls until `poll` returns a value. Panics with `description` after `timeout`.
-pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, patience: Duration, mut ask: impl FnMut() -> F) -> T {
+pub async fn until<T, F: Future<Output = Option<T>>>(
+    description: &str,
+    timeout: Duration,
+    mut poll: impl FnMut() -> F,
+) -> T {
     let clock = SystemClock::new();
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(clock.monotonic() < patience, "waited {patience:?} for {what}");
+        assert!(clock.monotonic() < timeout, "waited {timeout:?} for {description}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

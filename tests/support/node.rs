@@ -9,7 +9,7 @@ use super::http::Api;
 use super::program::Program;
 
 /// Allows for a debug build on a busy machine.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The launch configuration of a node, reusable for restarts.
 pub struct Setup {
@@ -31,7 +31,7 @@ impl Setup {
     }
 
     /// Configures a node that ingests its own metrics every second.
-    pub fn watching_itself(dir: &Path) -> Self {
+    pub fn with_self_monitoring(dir: &Path) -> Self {
         let flags = ["--self-monitoring-interval", "1s", "--enable-admin-api", "true"].map(str::to_owned).to_vec();
         Self { flags, ..Self::new(dir) }
     }
@@ -79,7 +79,7 @@ impl Setup {
     /// Starts the node, expects it to exit with code 2, and returns its log.
     pub async fn fails(&self) -> String {
         let mut program = self.run();
-        let status = program.ended(START).await;
+        let status = program.ended(START_TIMEOUT).await;
         assert_eq!(status.code(), Some(2), "{}", program.tail());
         program.log()
     }
@@ -87,7 +87,7 @@ impl Setup {
     /// Starts the node and waits until it is ready.
     pub async fn start(&self) -> Node {
         let mut program = self.run();
-        program.ready(&format!("http://127.0.0.1:{}/-/ready", self.port), START).await;
+        program.ready(&format!("http://127.0.0.1:{}/-/ready", self.port), START_TIMEOUT).await;
         Node { program, api: self.api() }
     }
 

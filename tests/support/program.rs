@@ -29,12 +29,12 @@ impl Program {
     }
 
     /// Waits until `url` returns 2xx. Panics with the log's tail if the program exits or the wait times out.
-    pub async fn ready(&mut self, url: &str, patience: Duration) {
+    pub async fn ready(&mut self, url: &str, timeout: Duration) {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(2)).no_proxy().build().unwrap();
         let clock = metrolith::env::SystemClock::new();
         loop {
-            if let Ok(answer) = client.get(url).send().await
-                && answer.status().is_success()
+            if let Ok(response) = client.get(url).send().await
+                && response.status().is_success()
             {
                 return;
             }
@@ -42,7 +42,7 @@ impl Program {
                 panic!("{} ended with {status} before it was ready:\n{}", self.name, self.tail());
             }
             let waited = metrolith::env::Clock::monotonic(&clock);
-            assert!(waited < patience, "{} was not ready after {patience:?}:\n{}", self.name, self.tail());
+            assert!(waited < timeout, "{} was not ready after {timeout:?}:\n{}", self.name, self.tail());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -54,18 +54,18 @@ impl Program {
     }
 
     /// Sends SIGTERM and waits for the process to exit.
-    pub async fn terminate(&mut self, patience: Duration) -> ExitStatus {
-        let told = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
-        assert!(told.success(), "sending SIGTERM to {}", self.name);
-        self.ended(patience).await
+    pub async fn terminate(&mut self, timeout: Duration) -> ExitStatus {
+        let signalled = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
+        assert!(signalled.success(), "sending SIGTERM to {}", self.name);
+        self.ended(timeout).await
     }
 
     /// Waits for the process to exit.
-    pub async fn ended(&mut self, patience: Duration) -> ExitStatus {
-        let what = format!("{} to end", self.name);
+    pub async fn ended(&mut self, timeout: Duration) -> ExitStatus {
+        let description = format!("{} to end", self.name);
         let child = &mut self.child;
         let ended = std::cell::RefCell::new(child);
-        until(&what, patience, || async { ended.borrow_mut().try_wait().unwrap() }).await
+        until(&description, timeout, || async { ended.borrow_mut().try_wait().unwrap() }).await
     }
 
     /// Returns all output so far.

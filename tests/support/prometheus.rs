@@ -8,7 +8,7 @@ use super::http::Api;
 use super::program::Program;
 use super::{free_port, tool};
 
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running Prometheus.
 pub struct Prometheus {
@@ -86,7 +86,7 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
         .arg(format!("--web.listen-address={own}"))
         .args(flags);
     let mut program = Program::start("prometheus", dir, command);
-    program.ready(&format!("http://{own}/-/ready"), START).await;
+    program.ready(&format!("http://{own}/-/ready"), START_TIMEOUT).await;
     Some(Prometheus { program, api: Api::new(&format!("http://{own}")) })
 }
 
@@ -97,6 +97,6 @@ pub async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
     let mut command = Command::new(binary);
     command.arg(format!("--web.listen-address={address}"));
     let mut program = Program::start("node-exporter", dir, command);
-    program.ready(&format!("http://{address}/metrics"), START).await;
+    program.ready(&format!("http://{address}/metrics"), START_TIMEOUT).await;
     Some((program, address))
 }

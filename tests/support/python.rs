@@ -28,7 +28,7 @@ pub fn run(python: &PathBuf, script: &str, args: &[&str], env: &[(&str, &str)]) 
     let mut command = Command::new(python);
     command.arg(root().join("tests").join(script)).args(args).envs(env.iter().copied());
     let out = command.output().unwrap();
-    let said = String::from_utf8_lossy(&out.stderr);
-    assert!(out.status.success(), "{script} {args:?} failed:\n{said}");
-    serde_json::from_slice(&out.stdout).unwrap_or_else(|e| panic!("{script} {args:?}: {e}\n{said}"))
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    assert!(out.status.success(), "{script} {args:?} failed:\n{stderr}");
+    serde_json::from_slice(&out.stdout).unwrap_or_else(|e| panic!("{script} {args:?}: {e}\n{stderr}"))
 }

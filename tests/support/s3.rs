@@ -22,10 +22,10 @@ const KEY: &str = "metrolith-test";
 
 /// How the server responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Mood {
-    Well,
+pub enum S3Behaviour {
+    Healthy,
     /// Returns 503 for every request.
-    Refuses,
+    Unavailable,
     /// Never responds.
     Hangs,
 }
@@ -35,14 +35,14 @@ pub struct S3 {
     /// `http://127.0.0.1:port`
     pub endpoint: String,
     pub bucket: &'static str,
-    mood: Arc<Mutex<Mood>>,
+    behaviour: Arc<Mutex<S3Behaviour>>,
 }
 
 #[derive(Clone)]
-struct Shared {
+struct ServerState {
     service: S3Service,
     keys: Arc<Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>>,
-    mood: Arc<Mutex<Mood>>,
+    behaviour: Arc<Mutex<S3Behaviour>>,
 }
 
 impl S3 {
@@ -52,18 +52,18 @@ impl S3 {
         std::fs::create_dir_all(dir.join(bucket)).unwrap();
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(dir).unwrap());
         builder.set_auth(SimpleAuth::from_single(KEY, KEY));
-        let mood = Arc::new(Mutex::new(Mood::Well));
-        let shared = Shared { service: builder.build(), keys: Arc::default(), mood: Arc::clone(&mood) };
+        let behaviour = Arc::new(Mutex::new(S3Behaviour::Healthy));
+        let shared = ServerState { service: builder.build(), keys: Arc::default(), behaviour: Arc::clone(&behaviour) };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let app = Router::new().fallback(answer).with_state(shared);
         tokio::spawn(async move { axum::serve(listener, app).await });
-        Self { endpoint, bucket, mood }
+        Self { endpoint, bucket, behaviour }
     }
 
     /// Sets the behaviour for subsequent requests.
-    pub fn answer(&self, mood: Mood) {
-        *self.mood.lock() = mood;
+    pub fn set_behaviour(&self, behaviour: S3Behaviour) {
+        *self.behaviour.lock() = behaviour;
     }
 
     /// Returns the environment variables that a client needs.
@@ -78,12 +78,12 @@ impl S3 {
     }
 }
 
-async fn answer(State(shared): State<Shared>, request: Request) -> Response {
-    let mood = *shared.mood.lock();
-    match mood {
-        Mood::Well => {}
-        Mood::Refuses => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
-        Mood::Hangs => std::future::pending().await,
+async fn answer(State(shared): State<ServerState>, request: Request) -> Response {
+    let behaviour = *shared.behaviour.lock();
+    match behaviour {
+        S3Behaviour::Healthy => {}
+        S3Behaviour::Unavailable => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
+        S3Behaviour::Hangs => std::future::pending().await,
     }
     let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
     let lock = writes.then(|| Arc::clone(shared.keys.lock().entry(request.uri().path().to_owned()).or_default()));

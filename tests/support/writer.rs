@@ -53,7 +53,7 @@ pub fn value_of(series: usize, t: i64) -> f64 {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AckStatus {
     /// The response was 2xx, so the sample must be stored.
     Acknowledged,
     /// The sample may or may not be stored.
@@ -63,7 +63,7 @@ pub enum Outcome {
 /// The outcome of every write to one metric, by series and timestamp.
 #[derive(Default)]
 pub struct Ledger {
-    sent: BTreeMap<(usize, i64), Outcome>,
+    sent: BTreeMap<(usize, i64), AckStatus>,
 }
 
 impl Ledger {
@@ -77,14 +77,14 @@ impl Ledger {
                 (labels, vec![(t, value_of(s, t))])
             })
             .collect();
-        let answer = send(api, encode(&rows)).await;
-        let outcome = match &answer {
-            Ok((200..=299, _)) => Outcome::Acknowledged,
+        let response = send(api, encode(&rows)).await;
+        let outcome = match &response {
+            Ok((200..=299, _)) => AckStatus::Acknowledged,
             Ok((status, text)) if *status < 500 && *status != 429 => panic!("refused: {status}: {text}"),
-            _ => Outcome::Unknown,
+            _ => AckStatus::Unknown,
         };
         self.sent.extend(series.map(|s| ((s, t), outcome)));
-        answer.is_ok()
+        response.is_ok()
     }
 
     /// Adds another writer's records.
@@ -94,7 +94,7 @@ impl Ledger {
 
     /// Number of acknowledged samples.
     pub fn acknowledged(&self) -> usize {
-        self.sent.values().filter(|o| **o == Outcome::Acknowledged).count()
+        self.sent.values().filter(|o| **o == AckStatus::Acknowledged).count()
     }
 
     /// Compares the ledger with a server's samples between `from` and `to`, which must enclose all timestamps.
@@ -104,7 +104,7 @@ impl Ledger {
     }
 
     /// Records the outcome for the sample of `series` at `t`.
-    pub fn note(&mut self, series: usize, t: i64, outcome: Outcome) {
+    pub fn note(&mut self, series: usize, t: i64, outcome: AckStatus) {
         self.sent.insert((series, t), outcome);
     }
 
@@ -130,7 +130,7 @@ impl Ledger {
             }
         }
         let lost: Vec<_> =
-            self.sent.iter().filter(|(key, o)| **o == Outcome::Acknowledged && !seen.contains_key(key)).collect();
+            self.sent.iter().filter(|(key, o)| **o == AckStatus::Acknowledged && !seen.contains_key(key)).collect();
         if let Some((first, _)) = lost.first() {
             return Err(format!("{} acknowledged samples are lost, the first {first:?}", lost.len()));
         }

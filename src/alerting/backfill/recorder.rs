@@ -10,7 +10,7 @@ use crate::model::{Labels, StepGrid, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::QueryValue;
 use crate::rules::compiled::CompiledRule;
-use crate::rules::result::Element;
+use crate::rules::result::RuleSample;
 
 /// Samples of a series by time.
 type Samples = BTreeMap<i64, Sample>;
@@ -28,8 +28,8 @@ impl<'a> Recorder<'a> {
     }
 
     /// Returns the samples of one time range. `steps` must directly follow those of the previous call.
-    pub(super) fn record(&mut self, found: QueryValue, steps: StepGrid) -> Result<BTreeMap<Labels, Samples>, String> {
-        let mut series = self.named(found)?;
+    pub(super) fn record(&mut self, result: QueryValue, steps: StepGrid) -> Result<BTreeMap<Labels, Samples>, String> {
+        let mut series = self.named(result)?;
         self.check_limit(&series)?;
         for labels in &self.open {
             series.entry(labels.clone()).or_default();
@@ -51,14 +51,14 @@ impl<'a> Recorder<'a> {
     }
 
     /// Applies the rule's metric name and labels to a query result.
-    fn named(&self, found: QueryValue) -> Result<BTreeMap<Labels, Samples>, String> {
-        let QueryValue::Matrix(found) = found else { return Err("rule result is not a vector or scalar".into()) };
+    fn named(&self, result: QueryValue) -> Result<BTreeMap<Labels, Samples>, String> {
+        let QueryValue::Matrix(result) = result else { return Err("rule result is not a vector or scalar".into()) };
         let mut series: BTreeMap<Labels, Samples> = BTreeMap::new();
-        for one in found {
+        for one in result {
             let floats = one.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
             let histograms = one.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
-            let named = self.rule.record(vec![Element { labels: one.labels, value: Sample::Float(0.0) }])?;
-            for Element { labels, .. } in named {
+            let named = self.rule.record(vec![RuleSample { labels: one.labels, value: Sample::Float(0.0) }])?;
+            for RuleSample { labels, .. } in named {
                 let samples = series.entry(labels).or_default();
                 for (t, sample) in floats.clone().chain(histograms.clone()) {
                     if samples.insert(t, sample).is_some() {
@@ -75,9 +75,11 @@ impl<'a> Recorder<'a> {
         if self.rule.limit > 0 {
             series.values().flat_map(BTreeMap::keys).for_each(|t| *counts.entry(*t).or_default() += 1);
         }
-        let most = counts.into_values().max().unwrap_or(0);
-        match most > self.rule.limit {
-            true if self.rule.limit > 0 => Err(format!("exceeded limit of {} with {most} series", self.rule.limit)),
+        let max_series = counts.into_values().max().unwrap_or(0);
+        match max_series > self.rule.limit {
+            true if self.rule.limit > 0 => {
+                Err(format!("exceeded limit of {} with {max_series} series", self.rule.limit))
+            }
             _ => Ok(()),
         }
     }
@@ -104,11 +106,11 @@ mod tests {
     fn series_end_where_they_have_no_result() {
         let text = "name: g\nlimit: 2\nrules: [{record: r, expr: up, labels: {team: x}}]\n";
         let group = read_group(text, FileOptions::default()).unwrap();
-        let rules = CompiledRule::of(&group, ParseOptions::default()).unwrap();
+        let rules = CompiledRule::compile_group(&group, ParseOptions::default()).unwrap();
         let mut recorder = Recorder::new(&rules[0]);
         let steps = |start| StepGrid { start, end: start + 20, step: 10 };
-        let mut record = |found: &[(&str, &[i64])], start: i64| {
-            let series = recorder.record(matrix(found), steps(start))?;
+        let mut record = |result: &[(&str, &[i64])], start: i64| {
+            let series = recorder.record(matrix(result), steps(start))?;
             let shown = |(labels, samples): (Labels, Samples)| {
                 assert!(labels.get("__name__") == "r" && labels.get("team") == "x");
                 let ends = |sample: &Sample| matches!(sample, Sample::Float(v) if is_stale(*v));
@@ -123,8 +125,8 @@ mod tests {
         let second = record(&[("b", &[30])], 30).unwrap();
         assert_eq!(second, [("a".to_owned(), vec![(30, true)]), ("b".to_owned(), vec![(30, false), (40, true)])]);
         assert!(record(&[], 60).unwrap().is_empty(), "the series are already stale");
-        let why = record(&[("a", &[90]), ("b", &[90]), ("c", &[90])], 90).unwrap_err();
-        assert_eq!(why, "exceeded limit of 2 with 3 series");
+        let error = record(&[("a", &[90]), ("b", &[90]), ("c", &[90])], 90).unwrap_err();
+        assert_eq!(error, "exceeded limit of 2 with 3 series");
         assert!(record(&[("a", &[90]), ("a", &[90])], 90).unwrap_err().contains("same labelset"));
     }
 }

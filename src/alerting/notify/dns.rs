@@ -49,9 +49,9 @@ mod tests {
     }
 
     /// Responds to one DNS query with these SRV records.
-    async fn answer(socket: &UdpSocket, services: &[(&str, u16)]) {
+    async fn respond(socket: &UdpSocket, services: &[(&str, u16)]) {
         let mut question = [0; 512];
-        let (length, asker) = socket.recv_from(&mut question).await.unwrap();
+        let (length, client) = socket.recv_from(&mut question).await.unwrap();
         let end = 12 + question[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
         let mut reply = question[..end].to_vec();
         // Header: response, recursion available, one question, one answer per service, no other records.
@@ -62,7 +62,7 @@ mod tests {
             reply.extend([0xC0, 12, 0, 33, 0, 1, 0, 0, 0, 60, 0, data.len() as u8]);
             reply.extend(data);
         }
-        socket.send_to(&reply, asker).await.unwrap();
+        socket.send_to(&reply, client).await.unwrap();
     }
 
     #[tokio::test]
@@ -75,8 +75,8 @@ mod tests {
         let config = ResolverConfig::from_parts(None, Vec::new(), servers);
         let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).build().unwrap();
         let found = services(&resolver, "_web._tcp.alertmanager.test.");
-        let told = [("am-0.alertmanager.test", 9093), ("am-1.alertmanager.test", 9094), (".", 0)];
-        let (found, ()) = tokio::join!(found, answer(&server, &told));
+        let records = [("am-0.alertmanager.test", 9093), ("am-1.alertmanager.test", 9094), (".", 0)];
+        let (found, ()) = tokio::join!(found, respond(&server, &records));
         assert_eq!(found.unwrap(), ["am-0.alertmanager.test:9093", "am-1.alertmanager.test:9094"]);
     }
 }

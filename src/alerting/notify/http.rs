@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::config::alerting::{Alertmanagers, TlsConfig};
 use crate::model::TenantId;
 
-pub enum Unsent {
+pub enum DeliveryError {
     /// A permanent failure.
     Refused(String),
     /// A retry may succeed.
@@ -24,13 +24,14 @@ pub enum Unsent {
 }
 
 /// Posts a tenant's alerts to a URL.
-pub type Post = Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), Unsent>> + Send + Sync>;
+pub type PostAlerts =
+    Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), DeliveryError>> + Send + Sync>;
 
 /// Builds the transport for one Alertmanager configuration. An error names the invalid setting.
-pub type Connect<'a> = &'a dyn Fn(&Alertmanagers) -> Result<Post, String>;
+pub type TransportFactory<'a> = &'a dyn Fn(&Alertmanagers) -> Result<PostAlerts, String>;
 
 /// Builds the HTTP transport.
-pub fn over_http(config: &Alertmanagers) -> Result<Post, String> {
+pub fn http_transport(config: &Alertmanagers) -> Result<PostAlerts, String> {
     let (client, config) = (client(config)?, Arc::new(config.clone()));
     Ok(Arc::new(move |url, tenant, alerts| {
         let (client, config) = (client.clone(), Arc::clone(&config));
@@ -44,27 +45,28 @@ async fn send(
     url: &str,
     tenant: &TenantId,
     alerts: &[Value],
-) -> Result<(), Unsent> {
-    let body = serde_json::to_vec(alerts).map_err(|e| Unsent::Refused(e.to_string()))?;
+) -> Result<(), DeliveryError> {
+    let body = serde_json::to_vec(alerts).map_err(|e| DeliveryError::Refused(e.to_string()))?;
     let mut request = client.post(url).header(CONTENT_TYPE, "application/json").body(body);
     // Multi-tenant Alertmanagers, such as Mimir's, read the tenant from this header.
     request = request.header("X-Scope-OrgID", tenant.as_str());
     if let Some(basic) = &config.basic_auth {
-        let password = secret(&basic.password.0, basic.password_file.as_deref()).await.map_err(Unsent::Failed)?;
+        let password =
+            secret(&basic.password.0, basic.password_file.as_deref()).await.map_err(DeliveryError::Failed)?;
         request = request.basic_auth(&basic.username, Some(password));
     }
     if let Some(auth) = &config.authorization {
         let credentials =
-            secret(&auth.credentials.0, auth.credentials_file.as_deref()).await.map_err(Unsent::Failed)?;
+            secret(&auth.credentials.0, auth.credentials_file.as_deref()).await.map_err(DeliveryError::Failed)?;
         request = request.header(AUTHORIZATION, format!("{} {credentials}", auth.kind));
     }
-    let answer = request.send().await.map_err(|e| Unsent::Failed(crate::error::root_cause(&e)))?;
-    match answer.status() {
+    let response = request.send().await.map_err(|e| DeliveryError::Failed(crate::error::root_cause(&e)))?;
+    match response.status() {
         status if status.is_success() => Ok(()),
         status => {
-            let why = format!("answered {status}: {}", answer.text().await.unwrap_or_default().trim());
+            let message = format!("answered {status}: {}", response.text().await.unwrap_or_default().trim());
             let is_final = status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
-            Err(if is_final { Unsent::Refused(why) } else { Unsent::Failed(why) })
+            Err(if is_final { DeliveryError::Refused(message) } else { DeliveryError::Failed(message) })
         }
     }
 }
@@ -79,7 +81,7 @@ async fn secret(text: &str, file: Option<&Path>) -> Result<String, String> {
 fn client(config: &Alertmanagers) -> Result<reqwest::Client, String> {
     let TlsConfig { ca_file, cert_file, key_file, insecure_skip_verify } = &config.tls_config;
     let read = |file: &Path| std::fs::read(file).map_err(|e| format!("read {}: {e}", file.display()));
-    let wrong = |e: reqwest::Error| crate::error::root_cause(&e);
+    let describe = |e: reqwest::Error| crate::error::root_cause(&e);
     let mut builder = reqwest::Client::builder().timeout(config.timeout).no_proxy();
     if !config.follow_redirects {
         builder = builder.redirect(reqwest::redirect::Policy::none());
@@ -88,12 +90,12 @@ fn client(config: &Alertmanagers) -> Result<reqwest::Client, String> {
         builder = builder.http1_only();
     }
     if let Some(file) = ca_file {
-        let authorities = reqwest::Certificate::from_pem_bundle(&read(file)?).map_err(wrong)?;
-        builder = builder.tls_certs_only(authorities);
+        let ca_certs = reqwest::Certificate::from_pem_bundle(&read(file)?).map_err(describe)?;
+        builder = builder.tls_certs_only(ca_certs);
     }
     if let (Some(cert), Some(key)) = (cert_file, key_file) {
         let both = [read(cert)?, read(key)?].concat();
-        builder = builder.identity(reqwest::Identity::from_pem(&both).map_err(wrong)?);
+        builder = builder.identity(reqwest::Identity::from_pem(&both).map_err(describe)?);
     }
-    builder.tls_danger_accept_invalid_certs(*insecure_skip_verify).build().map_err(wrong)
+    builder.tls_danger_accept_invalid_certs(*insecure_skip_verify).build().map_err(describe)
 }

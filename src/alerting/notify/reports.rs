@@ -10,54 +10,56 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
-use super::http::Unsent;
+use super::http::DeliveryError;
 use super::{AlertKey, Notifier};
 use crate::alerting::GroupKey;
-use crate::alerting::command::Report;
-use crate::alerting::log::Told;
+use crate::alerting::command::RecordDelivery;
+use crate::alerting::log::Delivery;
 
 /// Timeout of a proposal, which delays the next batch of alerts.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Errors are truncated to this length, because every node stores them.
-const ERROR_CHARS: usize = 300;
+const MAX_ERROR_CHARS: usize = 300;
 
 /// When an alert began to fire, and when it was resolved.
-pub(super) type News = (Option<i64>, Option<i64>);
+pub(super) type AlertTransitions = (Option<i64>, Option<i64>);
 
 /// Tracks the attempts already recorded for one Alertmanager.
 #[derive(Default)]
-pub(super) struct Reports(Mutex<Known>);
+pub(super) struct DeliveryRecorder(Mutex<RecordedDeliveries>);
 
 #[derive(Default)]
-struct Known {
-    told: HashMap<AlertKey, News>,
+struct RecordedDeliveries {
+    delivered: HashMap<AlertKey, AlertTransitions>,
     /// Changes that could not be delivered.
-    failed: HashMap<AlertKey, News>,
+    failed: HashMap<AlertKey, AlertTransitions>,
 }
 
-impl Reports {
+impl DeliveryRecorder {
     /// Records the outcome of a request.
-    pub(super) async fn note(
+    pub(super) async fn record(
         &self,
         notifier: &Notifier,
         url: &str,
-        alerts: &[(AlertKey, News)],
-        sent: &Result<(), Unsent>,
+        alerts: &[(AlertKey, AlertTransitions)],
+        sent: &Result<(), DeliveryError>,
     ) {
         let error: Option<String> = match sent {
             Ok(()) => None,
-            Err(Unsent::Refused(why) | Unsent::Failed(why)) => Some(why.chars().take(ERROR_CHARS).collect()),
+            Err(DeliveryError::Refused(reason) | DeliveryError::Failed(reason)) => {
+                Some(reason.chars().take(MAX_ERROR_CHARS).collect())
+            }
         };
         let mut groups: BTreeMap<&GroupKey, u64> = BTreeMap::new();
         {
-            let mut known = self.0.lock();
-            for (key, news) in alerts {
+            let mut recorded = self.0.lock();
+            for (key, transitions) in alerts {
                 let is_new = match &error {
                     None => {
-                        known.failed.remove(key);
-                        known.told.insert(key.clone(), *news) != Some(*news)
+                        recorded.failed.remove(key);
+                        recorded.delivered.insert(key.clone(), *transitions) != Some(*transitions)
                     }
-                    Some(_) => known.failed.insert(key.clone(), *news) != Some(*news),
+                    Some(_) => recorded.failed.insert(key.clone(), *transitions) != Some(*transitions),
                 };
                 if is_new {
                     *groups.entry(&key.group).or_default() += 1;
@@ -66,10 +68,10 @@ impl Reports {
         }
         let at = notifier.clock.now_ms();
         let reports = groups.into_iter().map(|(key, alerts)| {
-            let told = Told { at, alertmanager: url.to_owned(), alerts, error: error.clone() };
-            Report { key: key.clone(), told }
+            let delivery = Delivery { at, alertmanager: url.to_owned(), alerts, error: error.clone() };
+            RecordDelivery { key: key.clone(), delivery }
         });
-        let reports: Vec<Report> = reports.collect();
+        let reports: Vec<RecordDelivery> = reports.collect();
         let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
         for answer in join_all(reports.iter().map(propose)).await {
             if !matches!(answer, Ok(Ok(Ok(())))) {
@@ -79,9 +81,9 @@ impl Reports {
     }
 
     /// Drops the alerts that this node no longer sends.
-    pub(super) fn forget(&self, is_known: impl Fn(&AlertKey) -> bool) {
-        let mut known = self.0.lock();
-        known.told.retain(|key, _| is_known(key));
-        known.failed.retain(|key, _| is_known(key));
+    pub(super) fn retain(&self, is_tracked: impl Fn(&AlertKey) -> bool) {
+        let mut recorded = self.0.lock();
+        recorded.delivered.retain(|key, _| is_tracked(key));
+        recorded.failed.retain(|key, _| is_tracked(key));
     }
 }

@@ -16,74 +16,77 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::dns::addresses;
-use super::http::{Connect, Post, Unsent};
-use super::reports::Reports;
+use super::http::{DeliveryError, PostAlerts, TransportFactory};
+use super::reports::DeliveryRecorder;
 use super::{AlertKey, Notifier};
-use crate::alerting::relabel::{LabelMap, Rule, relabel};
+use crate::alerting::relabel::{LabelMap, RelabelRule, relabel};
 use crate::config::alerting::Alertmanagers;
 
 /// Maximum number of alerts per request.
-const BATCH: usize = 256;
+const MAX_BATCH_SIZE: usize = 256;
 /// Initial and maximum delay after a failure.
-const RETRY: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
+const RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 /// How often to check whether this node may send again.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Discovery interval if no DNS configuration sets one.
-const LOOK_UP: Duration = Duration::from_secs(30);
+const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The settings and transport shared by the Alertmanagers of one configuration entry.
-pub(super) struct Way {
+pub(super) struct AlertmanagerSet {
     config: Alertmanagers,
-    post: Post,
-    relabel: Vec<Rule>,
+    post: PostAlerts,
+    relabel: Vec<RelabelRule>,
     /// Relabelling of the alerts sent to this set.
-    pub(super) alert_relabel: Vec<Rule>,
+    pub(super) alert_relabel: Vec<RelabelRule>,
 }
 
-struct Target {
+struct AlertmanagerTarget {
     url: String,
-    way: Arc<Way>,
+    set: Arc<AlertmanagerSet>,
     queue: Mutex<BTreeSet<AlertKey>>,
     wake: Notify,
     /// Whether a request is in flight.
-    sends: AtomicBool,
-    reports: Reports,
+    is_sending: AtomicBool,
+    reports: DeliveryRecorder,
 }
 
-pub(super) struct Targets {
-    ways: Vec<Arc<Way>>,
-    known: Mutex<BTreeMap<String, Arc<Target>>>,
+pub(super) struct AlertmanagerTargets {
+    sets: Vec<Arc<AlertmanagerSet>>,
+    active: Mutex<BTreeMap<String, Arc<AlertmanagerTarget>>>,
     dropped: Mutex<BTreeSet<String>>,
 }
 
-impl Targets {
-    pub(super) fn new(configs: &[Alertmanagers], connect: Connect<'_>) -> Result<Self, String> {
-        let way = |config: &Alertmanagers| {
-            Ok(Arc::new(Way {
+impl AlertmanagerTargets {
+    pub(super) fn new(configs: &[Alertmanagers], connect: TransportFactory<'_>) -> Result<Self, String> {
+        let set = |config: &Alertmanagers| {
+            Ok(Arc::new(AlertmanagerSet {
                 post: connect(config)?,
-                relabel: Rule::all(&config.relabel_configs)?,
-                alert_relabel: Rule::all(&config.alert_relabel_configs)?,
+                relabel: RelabelRule::compile_all(&config.relabel_configs)?,
+                alert_relabel: RelabelRule::compile_all(&config.alert_relabel_configs)?,
                 config: config.clone(),
             }))
         };
-        let ways = configs.iter().map(way).collect::<Result<_, String>>()?;
-        Ok(Self { ways, known: Mutex::default(), dropped: Mutex::default() })
+        let sets = configs.iter().map(set).collect::<Result<_, String>>()?;
+        Ok(Self { sets, active: Mutex::default(), dropped: Mutex::default() })
     }
 
     pub(super) fn addresses(&self) -> [Vec<String>; 2] {
-        [self.known.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
+        [self.active.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
     }
 
     /// Whether no alert is queued or in flight.
     pub(super) fn is_empty(&self) -> bool {
-        self.known.lock().values().all(|target| target.queue.lock().is_empty() && !target.sends.load(Ordering::Acquire))
+        self.active
+            .lock()
+            .values()
+            .all(|target| target.queue.lock().is_empty() && !target.is_sending.load(Ordering::Acquire))
     }
 
     pub(super) fn queue(&self, alerts: &[AlertKey]) {
         if alerts.is_empty() {
             return;
         }
-        for target in self.known.lock().values() {
+        for target in self.active.lock().values() {
             target.queue.lock().extend(alerts.iter().cloned());
             target.wake.notify_one();
         }
@@ -93,34 +96,34 @@ impl Targets {
     pub(super) async fn run(&self, notifier: &Arc<Notifier>) {
         let mut senders = JoinSet::new();
         let mut running = BTreeMap::new();
-        let periods = self.ways.iter().flat_map(|way| &way.config.dns_sd_configs).map(|dns| dns.refresh_interval);
-        let period = periods.min().unwrap_or(LOOK_UP).max(RETRY[0]);
+        let periods = self.sets.iter().flat_map(|set| &set.config.dns_sd_configs).map(|dns| dns.refresh_interval);
+        let period = periods.min().unwrap_or(DEFAULT_REFRESH_INTERVAL).max(RETRY_BACKOFF[0]);
         loop {
             self.dropped.lock().clear();
-            let found = join_all(self.ways.iter().map(|way| self.look_up(way))).await;
-            let found: BTreeMap<String, Arc<Way>> = found.into_iter().flatten().collect();
+            let found = join_all(self.sets.iter().map(|set| self.discover(set))).await;
+            let found: BTreeMap<String, Arc<AlertmanagerSet>> = found.into_iter().flatten().collect();
             {
-                let mut known = self.known.lock();
-                known.retain(|url, _| found.contains_key(url));
-                for (url, way) in found {
-                    let (queue, wake, sends) = (Mutex::default(), Notify::new(), AtomicBool::new(false));
-                    let reports = Reports::default();
-                    let target = || Target { url: url.clone(), way, queue, wake, sends, reports };
-                    known.entry(url.clone()).or_insert_with(|| Arc::new(target()));
+                let mut active = self.active.lock();
+                active.retain(|url, _| found.contains_key(url));
+                for (url, set) in found {
+                    let (queue, wake, is_sending) = (Mutex::default(), Notify::new(), AtomicBool::new(false));
+                    let reports = DeliveryRecorder::default();
+                    let target = || AlertmanagerTarget { url: url.clone(), set, queue, wake, is_sending, reports };
+                    active.entry(url.clone()).or_insert_with(|| Arc::new(target()));
                 }
                 running.retain(|url: &String, task: &mut tokio::task::AbortHandle| {
-                    let stays = known.contains_key(url);
+                    let stays = active.contains_key(url);
                     if !stays {
                         task.abort();
                     }
                     stays
                 });
-                for (url, target) in &*known {
+                for (url, target) in &*active {
                     let (target, notifier) = (Arc::clone(target), Arc::clone(notifier));
                     running.entry(url.clone()).or_insert_with(|| senders.spawn(target.run(notifier)));
                 }
-                known.values().for_each(|target| target.reports.forget(|key| notifier.knows(key)));
-                notifier.metrics.discovered.set(known.len() as i64);
+                active.values().for_each(|target| target.reports.retain(|key| notifier.is_tracked(key)));
+                notifier.metrics.discovered.set(active.len() as i64);
             }
             while senders.try_join_next().is_some() {}
             tokio::time::sleep(period).await;
@@ -128,27 +131,27 @@ impl Targets {
     }
 
     /// Discovers the URLs of a set.
-    async fn look_up(&self, way: &Arc<Way>) -> Vec<(String, Arc<Way>)> {
+    async fn discover(&self, set: &Arc<AlertmanagerSet>) -> Vec<(String, Arc<AlertmanagerSet>)> {
         let mut targets: Vec<(String, LabelMap)> = Vec::new();
-        let mut kept: Vec<(String, Arc<Way>)> = Vec::new();
-        for list in &way.config.static_configs {
+        let mut kept: Vec<(String, Arc<AlertmanagerSet>)> = Vec::new();
+        for list in &set.config.static_configs {
             targets.extend(list.targets.iter().map(|target| (target.clone(), list.labels.clone())));
         }
-        for dns in &way.config.dns_sd_configs {
+        for dns in &set.config.dns_sd_configs {
             for name in &dns.names {
                 match addresses(dns, name).await {
                     Ok(found) => targets.extend(found.into_iter().map(|address| (address, LabelMap::new()))),
                     Err(why) => {
                         tracing::warn!(name, why, "DNS lookup failed, keeping the known Alertmanagers");
-                        let known = self.known.lock();
-                        let of_way = known.values().filter(|target| Arc::ptr_eq(&target.way, way));
-                        kept.extend(of_way.map(|target| (target.url.clone(), Arc::clone(way))));
+                        let active = self.active.lock();
+                        let in_set = active.values().filter(|target| Arc::ptr_eq(&target.set, set));
+                        kept.extend(in_set.map(|target| (target.url.clone(), Arc::clone(set))));
                     }
                 }
             }
         }
         for (address, mut labels) in targets {
-            let (scheme, prefix) = (&way.config.scheme, way.config.path_prefix.trim_end_matches('/'));
+            let (scheme, prefix) = (&set.config.scheme, set.config.path_prefix.trim_end_matches('/'));
             let path = format!(
                 "{}{prefix}/api/v2/alerts",
                 if prefix.starts_with('/') || prefix.is_empty() { "" } else { "/" }
@@ -158,55 +161,56 @@ impl Targets {
                 [("__address__", address), ("__scheme__", scheme.clone()), ("__alerts_path__", path)]
                     .map(|(n, v)| (n.to_owned(), v)),
             );
-            let Some(labels) = relabel(&way.relabel, labels) else {
+            let Some(labels) = relabel(&set.relabel, labels) else {
                 self.dropped.lock().insert(before);
                 continue;
             };
-            let of = |name: &str| labels.get(name).map_or("", String::as_str);
+            let label = |name: &str| labels.get(name).map_or("", String::as_str);
             kept.push((
-                format!("{}://{}{}", of("__scheme__"), of("__address__"), of("__alerts_path__")),
-                Arc::clone(way),
+                format!("{}://{}{}", label("__scheme__"), label("__address__"), label("__alerts_path__")),
+                Arc::clone(set),
             ));
         }
         kept
     }
 }
 
-impl Target {
+impl AlertmanagerTarget {
     async fn run(self: Arc<Self>, notifier: Arc<Notifier>) {
-        let mut pause = RETRY[0];
+        let mut backoff = RETRY_BACKOFF[0];
         loop {
             while !self.queue.lock().is_empty() && !notifier.is_alive() {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            let keys = self.take();
+            let keys = self.next_batch();
             let Some(tenant) = keys.first().map(|key| key.group.tenant.clone()) else {
                 self.wake.notified().await;
                 continue;
             };
-            self.sends.store(true, Ordering::Release);
+            self.is_sending.store(true, Ordering::Release);
             notifier.metrics.queued(&self.url, self.queue.lock().len() + keys.len());
-            let described = join_all(keys.iter().map(|key| notifier.describe(key, &self.way))).await;
+            let described = join_all(keys.iter().map(|key| notifier.describe(key, &self.set))).await;
             let described = keys.iter().cloned().zip(described).filter_map(|(key, known)| Some((key, known?)));
-            let (news, alerts): (Vec<_>, Vec<_>) = described.map(|(key, (news, alert))| ((key, news), alert)).unzip();
+            let (transitions, alerts): (Vec<_>, Vec<_>) =
+                described.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
             if !notifier.is_alive() {
                 // Annotations were slow or the process was paused, so another node may own these alerts by now.
                 self.queue.lock().extend(keys);
-                self.sends.store(false, Ordering::Release);
+                self.is_sending.store(false, Ordering::Release);
                 continue;
             }
             let count = alerts.len();
-            let sent = if alerts.is_empty() { Ok(()) } else { (self.way.post)(self.url.clone(), tenant, alerts).await };
+            let sent = if alerts.is_empty() { Ok(()) } else { (self.set.post)(self.url.clone(), tenant, alerts).await };
             notifier.metrics.sent(&self.url, count, &sent);
-            self.reports.note(&notifier, &self.url, &news, &sent).await;
-            pause = match sent {
-                Ok(()) => RETRY[0],
+            self.reports.record(&notifier, &self.url, &transitions, &sent).await;
+            backoff = match sent {
+                Ok(()) => RETRY_BACKOFF[0],
                 // No retry: Alertmanager has stored the valid alerts and would reject the others again.
-                Err(Unsent::Refused(why)) => {
+                Err(DeliveryError::Refused(why)) => {
                     tracing::warn!(alertmanager = self.url, alerts = count, error = why, "alerts were rejected");
-                    RETRY[0]
+                    RETRY_BACKOFF[0]
                 }
-                Err(Unsent::Failed(why)) => {
+                Err(DeliveryError::Failed(why)) => {
                     tracing::warn!(
                         alertmanager = self.url,
                         alerts = count,
@@ -214,21 +218,21 @@ impl Target {
                         "sending alerts failed, trying again"
                     );
                     self.queue.lock().extend(keys);
-                    tokio::time::sleep(pause).await;
-                    (pause * 2).min(RETRY[1])
+                    tokio::time::sleep(backoff).await;
+                    (backoff * 2).min(RETRY_BACKOFF[1])
                 }
             };
-            self.sends.store(false, Ordering::Release);
+            self.is_sending.store(false, Ordering::Release);
             notifier.metrics.queued(&self.url, self.queue.lock().len());
         }
     }
 
     /// Dequeues the next batch of alerts, all from one tenant.
-    fn take(&self) -> Vec<AlertKey> {
+    fn next_batch(&self) -> Vec<AlertKey> {
         let mut queue = self.queue.lock();
         let tenant = queue.first().map(|key| key.group.tenant.clone());
         let mut keys = Vec::new();
-        while keys.len() < BATCH && queue.first().map(|key| &key.group.tenant) == tenant.as_ref() {
+        while keys.len() < MAX_BATCH_SIZE && queue.first().map(|key| &key.group.tenant) == tenant.as_ref() {
             match queue.pop_first() {
                 Some(key) => keys.push(key),
                 None => break,

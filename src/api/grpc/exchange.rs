@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 
 use super::Roles;
 use crate::model::TenantId;
-use crate::peers::{Together, unpack};
+use crate::peers::{CoalescingStream, decompress_request};
 use crate::proto::v1::{
     Answer, AppendRequest, FlushReply, FlushRequest, Question, RatesReply, RatesRequest, RetentionReply,
     RetentionRequest, StandingsRequest, answer, question,
@@ -20,38 +20,38 @@ use crate::proto::v1::{
 use crate::raft::{GroupId, Host};
 
 /// Maximum concurrent requests per peer. At the limit, the stream is not read.
-const IN_WORK: usize = 4096;
+const MAX_IN_FLIGHT: usize = 4096;
 
 /// Streams the responses until `requests` ends.
-pub fn answers(
+pub fn serve(
     host: Host,
     roles: Arc<OnceLock<Roles>>,
-    questions: Streaming<Question>,
+    requests: Streaming<Question>,
 ) -> BoxStream<'static, Result<Answer, Status>> {
     let answer = move |question: Question| {
         let (host, roles) = (host.clone(), Arc::clone(&roles));
         async move {
-            let patience = Duration::from_millis(question.patience_ms.into());
-            let wall_ms = if asks_for_life(question.what.as_ref()) { host.machine_ms() } else { 0 };
-            let answered = tokio::time::timeout(patience, answer(&host, roles, question.what)).await;
-            let what = answered.unwrap_or_else(|_| answer::What::Refusal("request timed out".into()));
-            Ok(Answer { number: question.number, what: Some(what), wall_ms })
+            let timeout = Duration::from_millis(question.patience_ms.into());
+            let wall_ms = if is_probe(question.what.as_ref()) { host.machine_ms() } else { 0 };
+            let result = tokio::time::timeout(timeout, answer(&host, roles, question.what)).await;
+            let payload = result.unwrap_or_else(|_| answer::What::Refusal("request timed out".into()));
+            Ok(Answer { number: question.number, what: Some(payload), wall_ms })
         }
     };
-    Together::new(questions.map_ok(answer).try_buffer_unordered(IN_WORK).boxed()).boxed()
+    CoalescingStream::new(requests.map_ok(answer).try_buffer_unordered(MAX_IN_FLIGHT).boxed()).boxed()
 }
 
 /// Whether the request is a probe: a replica status request for no groups.
-fn asks_for_life(what: Option<&question::What>) -> bool {
-    matches!(what, Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty())
+fn is_probe(payload: Option<&question::What>) -> bool {
+    matches!(payload, Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty())
 }
 
-async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question::What>) -> answer::What {
-    let what = match what.map(unpack).transpose() {
-        Ok(what) => what,
-        Err(why) => return answer::What::Refusal(format!("cannot decompress the request: {why}")),
+async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<question::What>) -> answer::What {
+    let payload = match payload.map(decompress_request).transpose() {
+        Ok(payload) => payload,
+        Err(reason) => return answer::What::Refusal(format!("cannot decompress the request: {reason}")),
     };
-    match what {
+    match payload {
         Some(question::What::Raft(message)) => match host.deliver(message).await {
             Ok(reply) => answer::What::Raft(reply),
             Err(e) => answer::What::Refusal(e.to_string()),
@@ -59,14 +59,16 @@ async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question:
         // Boxed to keep the future of every other request small.
         Some(question::What::Append(request)) => append(roles, request).boxed().await,
         // An empty group list is a probe of whether this node can take over leadership.
-        Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty() && !host.takes_leads() => {
+        Some(question::What::Standings(StandingsRequest { groups }))
+            if groups.is_empty() && !host.accepts_leadership() =>
+        {
             answer::What::Refusal("this node is starting or stopping".into())
         }
         Some(question::What::Standings(StandingsRequest { groups })) => {
-            answer::What::Standings(host.standings(groups.into_iter().map(GroupId)))
+            answer::What::Standings(host.replica_statuses(groups.into_iter().map(GroupId)))
         }
         Some(question::What::Room(request)) => match roles.get() {
-            Some(roles) => answer::What::Room(roles.ingest.rooms.answer(request).boxed().await),
+            Some(roles) => answer::What::Room(roles.ingest.quotas.handle(request).boxed().await),
             None => answer::What::Refusal("this node is still starting".into()),
         },
         Some(question::What::Retention(RetentionRequest { tenant })) => match (roles.get(), TenantId::new(&tenant)) {
@@ -75,7 +77,7 @@ async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, what: Option<question:
                 answer::What::Retention(RetentionReply { ms })
             }
             (None, _) => answer::What::Refusal("this node is still starting".into()),
-            (_, Err(why)) => answer::What::Refusal(why),
+            (_, Err(reason)) => answer::What::Refusal(reason),
         },
         Some(question::What::Flush(FlushRequest {})) => flush(roles).boxed().await,
         Some(question::What::Rates(RatesRequest {})) => match roles.get() {
@@ -94,7 +96,7 @@ async fn flush(roles: Arc<OnceLock<Roles>>) -> answer::What {
     });
     match flushed.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
         Ok(groups) => answer::What::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
-        Err(why) => answer::What::Refusal(why),
+        Err(reason) => answer::What::Refusal(reason),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::proto::v1::{
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
 /// Snapshot pieces buffered ahead of the writer.
-const AHEAD: usize = 4;
+const SNAPSHOT_BUFFER_PIECES: usize = 4;
 
 /// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
 pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
@@ -28,7 +28,7 @@ pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>)
     let Some(head) = first.and_then(|piece| piece.head) else {
         return Err(Status::invalid_argument("the first piece of a snapshot must carry its header"));
     };
-    let (sender, receiver) = mpsc::channel::<Result<Bytes, String>>(AHEAD);
+    let (sender, receiver) = mpsc::channel::<Result<Bytes, String>>(SNAPSHOT_BUFFER_PIECES);
     let receiving = async move {
         loop {
             let piece = match pieces.next().await {
@@ -71,16 +71,16 @@ pub async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
 
 /// Returns a read index of a group led by this node.
 pub async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexReply {
-    let asked = async {
+    let result = async {
         let group = group(host, request.group)?;
-        let index = group.lead_read_index().await?;
+        let index = group.leader_read_index().await?;
         if request.replica != 0 && !group.has_member(ReplicaId(request.replica)) {
             let reason = format!("replica {} is not a member", ReplicaId(request.replica));
             return Err(RaftError::NoSuchGroup { group: group.id(), reason });
         }
         let mut members = Vec::new();
         if request.want_members {
-            let all = group.decided_members().ok_or_else(|| {
+            let all = group.committed_members().ok_or_else(|| {
                 let reason = "its members are being changed".to_owned();
                 RaftError::Unavailable { group: group.id(), reason }
             })?;
@@ -92,7 +92,9 @@ pub async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexRepl
         }
         Ok(ReadIndexReply { index, failure: None, members })
     };
-    asked.await.unwrap_or_else(|e: RaftError| ReadIndexReply { failure: Some(Failure::from(&e)), ..Default::default() })
+    result
+        .await
+        .unwrap_or_else(|e: RaftError| ReadIndexReply { failure: Some(Failure::from(&e)), ..Default::default() })
 }
 
 fn group(host: &Host, id: u64) -> Result<Group, RaftError> {

@@ -8,7 +8,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::meta::{self, Answer, ClusterId, Command, Join, State};
+use crate::meta::{self, ClusterId, Command, Join, MetaReply, State};
 use crate::model::NodeId;
 use crate::peers;
 use crate::proto::v1::failure::Kind as Wire;
@@ -16,7 +16,7 @@ use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest, PingRequest};
 use crate::raft::ReplicaId;
 
 /// Timeout for checking that a node is reachable.
-const THERE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Proposes the node to meta.
 pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
@@ -27,10 +27,10 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
             Err(_) => return refuse(Wire::Invalid, format!("cluster id {id:?} is not a valid UUID")),
         },
     };
-    note_address(meta, &request);
-    let refuse = |kind, text| of_cluster(&meta.views.current(), refuse(kind, text));
+    record_address(meta, &request);
+    let refuse = |kind, text| with_cluster_id(&meta.views.current(), refuse(kind, text));
     if request.node == 0
-        && let Err((kind, text)) = may_come(meta, &request).await
+        && let Err((kind, text)) = check_new_node(meta, &request).await
     {
         return refuse(kind, text);
     }
@@ -47,7 +47,7 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
         bucket: request.bucket,
     };
     match meta.propose(Command::Join(join)).await {
-        Ok(Answer::Joined { node, meta_replica }) => {
+        Ok(MetaReply::Joined { node, meta_replica }) => {
             // The leader has applied the join, but this node's replica may not have yet.
             let state = match meta.barrier().await {
                 Ok(_) => meta.views.current(),
@@ -55,7 +55,7 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
             };
             admitted(&state, node, meta_replica)
         }
-        Ok(Answer::Refused(refusal)) => {
+        Ok(MetaReply::Refused(refusal)) => {
             let kind = if meta.is_final(&refusal, node).await { Wire::Invalid } else { Wire::Unavailable };
             refuse(kind, refusal.to_string())
         }
@@ -66,24 +66,24 @@ pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
 
 /// Adopts the address a member reports without waiting for meta: if all nodes have moved, no leader can be elected to
 /// commit the new addresses. This also covers a node that moves back to its recorded address.
-fn note_address(meta: &meta::Client, request: &JoinRequest) {
+fn record_address(meta: &meta::Client, request: &JoinRequest) {
     let state = meta.views.current();
     let Some(node) = state.nodes.get(&NodeId(request.node)) else { return };
-    let is_it = state.cluster.is_some_and(|id| id.to_string() == request.cluster)
+    let is_same_node = state.cluster.is_some_and(|id| id.to_string() == request.cluster)
         && node.meta_replica == Some(ReplicaId(request.meta_replica));
-    if is_it && !request.grpc_address.is_empty() {
+    if is_same_node && !request.grpc_address.is_empty() {
         meta.peers.set_address(node.id, Some(request.grpc_address.clone()));
     }
 }
 
-fn of_cluster(state: &State, reply: JoinReply) -> JoinReply {
+fn with_cluster_id(state: &State, reply: JoinReply) -> JoinReply {
     JoinReply { cluster: state.cluster.map(|id| id.to_string()).unwrap_or_default(), ..reply }
 }
 
 /// Checks that a new node and the cluster can reach each other, because the cluster relies on it once it is admitted.
-async fn may_come(meta: &meta::Client, request: &JoinRequest) -> Result<(), (Wire, String)> {
+async fn check_new_node(meta: &meta::Client, request: &JoinRequest) -> Result<(), (Wire, String)> {
     let (at, state) = (&request.grpc_address, meta.views.current());
-    if let Some(node) = still_there(meta, request).await {
+    if let Some(node) = live_node_at_address(meta, request).await {
         return Err((Wire::Invalid, format!("node {node} runs at {at}: two nodes were given one address")));
     }
     if let Some(node) = state.nodes.values().find(|node| host(&node.grpc).is_some_and(|host| host.is_unspecified())) {
@@ -96,7 +96,7 @@ async fn may_come(meta: &meta::Client, request: &JoinRequest) -> Result<(), (Wir
         let text = format!("the other nodes cannot reach {at}: set grpc_advertise to a reachable address");
         return Err((Wire::Invalid, text));
     }
-    peers::listens(at, THERE).await.map_err(|e| {
+    peers::listens(at, PROBE_TIMEOUT).await.map_err(|e| {
         let text = format!("cannot connect to the node's advertised address {at} (setting grpc_advertise): {e}");
         (Wire::Unavailable, text)
     })
@@ -109,14 +109,14 @@ fn host(address: &str) -> Option<IpAddr> {
 
 /// Returns the member registered at the new node's address if it still responds, which shows that it has not lost its
 /// disk.
-async fn still_there(meta: &meta::Client, request: &JoinRequest) -> Option<NodeId> {
+async fn live_node_at_address(meta: &meta::Client, request: &JoinRequest) -> Option<NodeId> {
     let state = meta.views.current();
     let replica = Some(ReplicaId(request.meta_replica));
     let same = state.nodes.values().find(|node| node.grpc == request.grpc_address && node.meta_replica != replica)?;
     let mut client = meta.peers.client(same.id).ok()?;
-    let answer = tokio::time::timeout(THERE, client.ping(PingRequest {})).await;
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;
     // A fresh node at that address rejects requests addressed to the old one.
-    matches!(answer, Ok(Ok(_))).then_some(same.id)
+    matches!(response, Ok(Ok(_))).then_some(same.id)
 }
 
 fn admitted(state: &State, node: NodeId, meta_replica: ReplicaId) -> JoinReply {

@@ -34,7 +34,7 @@ use crate::proto::v1::{
 };
 use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
-pub use waiting::Waiting;
+pub use waiting::PreJoinService;
 
 /// Components that become available later in start-up.
 pub struct Roles {
@@ -44,7 +44,7 @@ pub struct Roles {
 }
 
 /// Serves requests from other nodes.
-pub struct Service {
+pub struct PeerService {
     /// Provides this node's identity.
     pub peers: Peers,
     pub host: Host,
@@ -53,7 +53,7 @@ pub struct Service {
     pub roles: Arc<OnceLock<Roles>>,
 }
 
-impl Service {
+impl PeerService {
     /// Wraps the service for a tonic server.
     pub fn server(self) -> PeerServer<Self> {
         let bytes = crate::peers::MESSAGE_BYTES;
@@ -66,14 +66,14 @@ impl Service {
 }
 
 #[tonic::async_trait]
-impl peer_server::Peer for Service {
+impl peer_server::Peer for PeerService {
     type ExchangeStream = BoxStream<'static, Result<Answer, Status>>;
     type ReadHeadStream = BoxStream<'static, Result<HeadPiece, Status>>;
     type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;
 
     async fn exchange(&self, request: Request<Streaming<Question>>) -> Result<Response<Self::ExchangeStream>, Status> {
         self.peers.check(request.metadata())?;
-        Ok(Response::new(exchange::answers(self.host.clone(), self.roles.clone(), request.into_inner())))
+        Ok(Response::new(exchange::serve(self.host.clone(), self.roles.clone(), request.into_inner())))
     }
 
     async fn install_snapshot(

@@ -14,11 +14,11 @@ use crate::proto::v1::{
 };
 
 /// Rejects join requests. `F` is called for each and returns the reason the sender must retry.
-pub struct Waiting<F>(F);
+pub struct PreJoinService<F>(F);
 
-impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> Waiting<F> {
-    pub fn new(heard: F) -> Self {
-        Self(heard)
+impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> PreJoinService<F> {
+    pub fn new(on_join: F) -> Self {
+        Self(on_join)
     }
 
     /// Wraps the service for a tonic server.
@@ -32,7 +32,7 @@ fn not_yet<T>() -> Result<Response<T>, Status> {
 }
 
 #[tonic::async_trait]
-impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> peer_server::Peer for Waiting<F> {
+impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> peer_server::Peer for PreJoinService<F> {
     type ExchangeStream = BoxStream<'static, Result<Answer, Status>>;
     type ReadHeadStream = BoxStream<'static, Result<HeadPiece, Status>>;
     type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;

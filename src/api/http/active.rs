@@ -13,7 +13,7 @@ use super::reply::{ApiError, ErrorType, no_data, success};
 use super::tenant::Tenant;
 use crate::model::{StepGrid, TenantId};
 use crate::promql::exec::Times;
-use crate::query::{Active, QueryId};
+use crate::query::{ActiveQuery, QueryId};
 
 /// `GET /api/v1/status/active_queries`.
 pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
@@ -52,7 +52,7 @@ fn cancelled(app: &App, id: &str, tenant: Option<&TenantId>) -> Result<Response,
     Ok(no_data())
 }
 
-fn describe(app: &App, active: &Active) -> Value {
+fn describe(app: &App, active: &ActiveQuery) -> Value {
     let seconds = |ms: i64| ms as f64 / 1000.0;
     let (start, end, step) = match active.job.times {
         Some(Times::Instant(t)) => (Some(t), Some(t), None),

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::App;
 use super::reply::{ApiError, ErrorType};
-use crate::compact::plan::Ripe;
+use crate::compact::plan::Eligibility;
 
 /// `POST /api/v1/admin/flush`: closes every window now and waits until the table holds them.
 pub async fn flush(State(app): State<App>) -> Response {
@@ -27,7 +27,7 @@ pub async fn flush(State(app): State<App>) -> Response {
 /// `POST /api/v1/admin/compact`: merges the blocks of every day now, finished or not, and waits. Reports how many were
 /// merged, and how many tables were skipped because another node is compacting them.
 pub async fn compact(State(app): State<App>) -> Response {
-    match tokio::spawn(async move { app.compactor.compact(Ripe::ALWAYS).await }).await {
+    match tokio::spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(done) => Json(serde_json::json!({ "status": "success", "data": done })).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("compaction failed: {e}")).into_response(),
     }

@@ -15,24 +15,24 @@ use super::params::{Params, not_a_number};
 use super::reply::{ApiError, success};
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
-use crate::alerting::log::{Event, Told};
-use crate::alerting::notify::shown_time;
+use crate::alerting::log::{AlertEvent, Delivery};
+use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
 use crate::rules::alert::ALERT_NAME;
 
 /// Number of events returned by default.
-const LIMIT: usize = 100;
+const DEFAULT_LIMIT: usize = 100;
 
 /// `GET /api/v1/alerting/log`.
 pub async fn alert_log(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     params.well_formed()?;
     let limit = match params.get("limit").map(|text| (text, text.parse::<usize>())) {
-        None => LIMIT,
+        None => DEFAULT_LIMIT,
         Some((_, Ok(limit))) => limit,
         Some((text, Err(e))) => return Err(ApiError::parameter("limit", not_a_number("ParseUint", text, e.kind()))),
     };
     let alert = params.get("alert");
-    app.rules.tools.client.known().await.map_err(|e| ApiError::of(&e))?;
+    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let state = app.rules.tools.client.state.read();
     let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant);
     let mut events: Vec<(i64, Value)> = of_tenant.flat_map(|(key, group)| events_of(key, group, alert)).collect();
@@ -48,21 +48,21 @@ fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64
     if alert.is_some_and(|name| !has_alert(name)) {
         return Vec::new();
     }
-    let shown = |event: &Event| match event {
-        Event::Changed { at, labels, state } => {
+    let shown = |event: &AlertEvent| match event {
+        AlertEvent::Changed { at, labels, state } => {
             let of_alert = alert.is_none_or(|name| labels.get(ALERT_NAME) == name);
             let labels: BTreeMap<&str, &str> = labels.iter().collect();
-            let (time, state) = (shown_time(*at), state.as_str());
+            let (time, state) = (format_timestamp(*at), state.as_str());
             of_alert.then(|| {
                 (*at, json!({"time": time, "file": key.namespace, "group": key.name, "state": state, "labels": labels}))
             })
         }
-        Event::Told(Told { at, alertmanager, alerts, error }) => {
-            let (time, file, group) = (shown_time(*at), &key.namespace, &key.name);
-            let told = json!({
+        AlertEvent::Delivery(Delivery { at, alertmanager, alerts, error }) => {
+            let (time, file, group) = (format_timestamp(*at), &key.namespace, &key.name);
+            let notification = json!({
                 "time": time, "file": file, "group": group, "alertmanager": alertmanager, "alerts": alerts, "error": error,
             });
-            Some((*at, told))
+            Some((*at, notification))
         }
     };
     group.log.iter().rev().filter_map(shown).collect()

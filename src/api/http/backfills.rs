@@ -12,8 +12,8 @@ use super::App;
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, no_data, success};
 use super::tenant::Tenant;
-use crate::alerting::backfill::{Job, JobState, Wanted};
-use crate::alerting::notify::shown_time;
+use crate::alerting::backfill::{BackfillJob, BackfillSpec, JobState};
+use crate::alerting::notify::format_timestamp;
 
 /// `POST /api/v1/backfills`.
 pub async fn begin(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
@@ -24,14 +24,14 @@ pub async fn begin(State(app): State<App>, Tenant(tenant): Tenant, params: Param
         return Err(ApiError::parameter("end", "end timestamp must not be before start timestamp"));
     }
     let text = |name: &str| params.get(name).map(str::to_owned);
-    let wanted = Wanted { tenant, namespace: text("namespace"), group: text("group"), range: [start, end] };
-    let job = app.rules.backfills.begin(wanted).await.map_err(|e| ApiError::of(&e))?;
-    Ok(success(&shown(&job)))
+    let request = BackfillSpec { tenant, namespace: text("namespace"), group: text("group"), range: [start, end] };
+    let job = app.rules.backfills.start(request).await.map_err(|e| ApiError::of(&e))?;
+    Ok(success(&to_json(&job)))
 }
 
 /// `GET /api/v1/backfills`.
 pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
-    success(&app.rules.backfills.of(&tenant).iter().map(|job| shown(job)).collect::<Vec<Value>>())
+    success(&app.rules.backfills.jobs_of(&tenant).iter().map(|job| to_json(job)).collect::<Vec<Value>>())
 }
 
 /// `DELETE /api/v1/backfills/{id}`.
@@ -45,16 +45,16 @@ pub async fn stop(
     stopped.map(|()| no_data()).ok_or_else(none)
 }
 
-fn shown(job: &Job) -> Value {
+fn to_json(job: &BackfillJob) -> Value {
     let progress = job.progress();
     let (state, error) = match &progress.state {
         JobState::Waiting => ("waiting", None),
         JobState::Running => ("running", None),
         JobState::Done => ("done", None),
         JobState::Stopped => ("stopped", None),
-        JobState::Failed(why) => ("failed", Some(why)),
+        JobState::Failed(reason) => ("failed", Some(reason)),
     };
-    let [start, end] = job.wanted.range.map(shown_time);
+    let [start, end] = job.spec.range.map(format_timestamp);
     json!({
         "id": job.id.to_string(),
         "state": state,
@@ -63,7 +63,7 @@ fn shown(job: &Job) -> Value {
         "end": end,
         "rules": job.rules,
         "rulesDone": progress.rules_done,
-        "evaluatedTo": progress.evaluated_to.map(shown_time),
+        "evaluatedTo": progress.evaluated_to.map(format_timestamp),
         "samples": progress.samples,
         "refused": progress.refused,
         "failed": progress.failed,

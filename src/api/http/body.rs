@@ -15,31 +15,31 @@ use futures::{Stream, StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::query::Active;
+use crate::query::ActiveQuery;
 
-pub const PIECE_BYTES: usize = 64 << 10;
+pub const BODY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum wait for the client to read a chunk.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum average read rate of a client, after a grace period of [`CHUNK_TIMEOUT`].
-const SLOWEST_CLIENT: u64 = 16 << 10;
+const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// A body that is encoded incrementally.
-pub trait Pieces: Send + 'static {
+pub trait ChunkedBody: Send + 'static {
     /// Appends to `out` until it holds [`BODY_CHUNK_BYTES`] or the body ends; returns `false` at the end.
     fn fill(&mut self, out: &mut Vec<u8>) -> bool;
 }
 
-impl Pieces for String {
+impl ChunkedBody for String {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         out.extend_from_slice(std::mem::take(self).as_bytes());
         false
     }
 }
 
-impl Pieces for Bytes {
+impl ChunkedBody for Bytes {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        out.extend_from_slice(&self.split_to(self.len().min(PIECE_BYTES)));
+        out.extend_from_slice(&self.split_to(self.len().min(BODY_CHUNK_BYTES)));
         !self.is_empty()
     }
 }
@@ -53,30 +53,35 @@ where
 }
 
 /// Builds a streamed body, or one with a known length if it fits in one chunk. `query` is held until it is sent.
-pub fn body_of(mut pieces: impl Pieces, query: impl Into<Option<Arc<Active>>>) -> Body {
+pub fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
     let mut first = Vec::with_capacity(1024);
-    if !pieces.fill(&mut first) {
+    if !chunks.fill(&mut first) {
         return Body::from(first);
     }
     let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(send(first, pieces, query.into(), sender));
+    tokio::spawn(send(first, chunks, query.into(), sender));
     streamed(stream::unfold(receiver, |mut receiver| async move {
         match receiver.recv().await {
-            Some(Part::Piece(piece)) => Some((Ok(piece), receiver)),
-            Some(Part::End) => None,
+            Some(BodyMessage::Chunk(chunk)) => Some((Ok(chunk), receiver)),
+            Some(BodyMessage::End) => None,
             None => Some((Err(io::Error::new(io::ErrorKind::Interrupted, "response aborted")), receiver)),
         }
     }))
 }
 
 /// A message to the body stream. If the channel closes without `End`, the response was aborted.
-enum Part {
-    Piece(Bytes),
+enum BodyMessage {
+    Chunk(Bytes),
     End,
 }
 
 /// Sends `first`, then encodes and sends the remaining chunks as fast as the client reads them.
-async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>>, client: mpsc::Sender<Part>) {
+async fn send(
+    first: Vec<u8>,
+    mut chunks: impl ChunkedBody,
+    query: Option<Arc<ActiveQuery>>,
+    client: mpsc::Sender<BodyMessage>,
+) {
     let cancelled = async {
         match &query {
             Some(query) => query.cancelled().await,
@@ -88,24 +93,24 @@ async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>
         let mut next = Some(first);
         let mut more = true;
         loop {
-            let slowest = began + PIECE_TIMEOUT + Duration::from_secs(sent / SLOWEST_CLIENT);
-            let deadline = slowest.min(Instant::now() + PIECE_TIMEOUT);
-            let Ok(place) = tokio::time::timeout_at(deadline, client.reserve()).await else {
+            let slowest = began + CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
+            let deadline = slowest.min(Instant::now() + CHUNK_TIMEOUT);
+            let Ok(permit) = tokio::time::timeout_at(deadline, client.reserve()).await else {
                 tracing::debug!(sent, "aborted a response: the client reads too slowly");
                 return;
             };
             // The client may be gone.
-            let Ok(place) = place else { return };
-            let Some(piece) = next.take() else {
-                place.send(Part::End);
+            let Ok(permit) = permit else { return };
+            let Some(chunk) = next.take() else {
+                permit.send(BodyMessage::End);
                 return;
             };
-            sent += piece.len() as u64;
-            place.send(Part::Piece(piece.into()));
+            sent += chunk.len() as u64;
+            permit.send(BodyMessage::Chunk(chunk.into()));
             if more {
-                let mut piece = Vec::with_capacity(PIECE_BYTES + PIECE_BYTES / 8);
-                more = pieces.fill(&mut piece);
-                next = Some(piece);
+                let mut chunk = Vec::with_capacity(BODY_CHUNK_BYTES + BODY_CHUNK_BYTES / 8);
+                more = chunks.fill(&mut chunk);
+                next = Some(chunk);
             }
         }
     };
@@ -115,22 +120,22 @@ async fn send(first: Vec<u8>, mut pieces: impl Pieces, query: Option<Arc<Active>
     }
 }
 
-pub struct List<I: Iterator> {
+pub struct JsonList<I: Iterator> {
     items: I,
     begun: bool,
     write: fn(&mut Vec<u8>, I::Item),
 }
 
-impl<I: Iterator> List<I> {
+impl<I: Iterator> JsonList<I> {
     /// Creates a list whose items are encoded by `write`.
     pub fn new(items: I, write: fn(&mut Vec<u8>, I::Item)) -> Self {
         Self { items, begun: false, write }
     }
 }
 
-impl<I: Iterator + Send + 'static> Pieces for List<I> {
+impl<I: Iterator + Send + 'static> ChunkedBody for JsonList<I> {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             let Some(item) = self.items.next() else {
                 out.extend_from_slice(if self.begun { b"]" } else { b"[]" });
                 return false;
@@ -160,12 +165,12 @@ mod tests {
     async fn fetched(numbers: u32, encoding: &str) -> (Vec<u8>, usize) {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
         let routes = Router::new()
-            .route("/", get(move || async move { body_of(List::new(0..numbers, write), None) }))
+            .route("/", get(move || async move { body_of(JsonList::new(0..numbers, write), None) }))
             .layer(CompressionLayer::new());
         let request = Request::get("/").header(header::ACCEPT_ENCODING, encoding).body(Body::empty()).unwrap();
         let response = routes.oneshot(request).await.unwrap();
-        let said = response.headers().get(header::CONTENT_ENCODING).map(|v| v.to_str().unwrap().to_owned());
-        assert_eq!(said.as_deref().unwrap_or("identity"), encoding);
+        let content_encoding = response.headers().get(header::CONTENT_ENCODING).map(|v| v.to_str().unwrap().to_owned());
+        assert_eq!(content_encoding.as_deref().unwrap_or("identity"), encoding);
         let sent = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
         let mut read = Vec::new();
         match encoding {
@@ -178,8 +183,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_of_any_size_are_whole_in_every_encoding() {
-        let around_a_piece = (PIECE_BYTES / 10) as u32;
+    async fn responses_of_any_size_are_complete_in_every_encoding() {
+        let around_a_piece = (BODY_CHUNK_BYTES / 10) as u32;
         for numbers in [10, around_a_piece - 1, around_a_piece, around_a_piece + 1, 2 * around_a_piece, 1_000_000] {
             let (plain, _) = fetched(numbers, "identity").await;
             assert_eq!(plain.len(), numbers as usize * 10 + 1);
@@ -192,22 +197,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_list_comes_in_pieces_and_is_whole() {
+    async fn a_long_list_is_chunked_and_complete() {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(n.to_string().as_bytes());
         for n in [0u32, 1, 2, 30_000] {
-            let mut list = List::new(0..n, write);
-            let (mut pieces, mut all, mut more) = (0, Vec::new(), true);
+            let mut list = JsonList::new(0..n, write);
+            let (mut chunks, mut all, mut more) = (0, Vec::new(), true);
             while more {
-                let mut piece = Vec::new();
-                more = list.fill(&mut piece);
-                assert!(piece.len() < PIECE_BYTES + 16);
-                pieces += 1;
-                all.extend(piece);
+                let mut chunk = Vec::new();
+                more = list.fill(&mut chunk);
+                assert!(chunk.len() < BODY_CHUNK_BYTES + 16);
+                chunks += 1;
+                all.extend(chunk);
             }
-            assert!(pieces >= all.len() / (PIECE_BYTES + 16));
+            assert!(chunks >= all.len() / (BODY_CHUNK_BYTES + 16));
             let read: Vec<u32> = serde_json::from_slice(&all).unwrap();
             assert_eq!(read, (0..n).collect::<Vec<_>>());
-            let body = axum::body::to_bytes(body_of(List::new(0..n, write), None), usize::MAX).await.unwrap();
+            let body = axum::body::to_bytes(body_of(JsonList::new(0..n, write), None), usize::MAX).await.unwrap();
             assert_eq!(body, all);
         }
     }

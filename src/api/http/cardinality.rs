@@ -18,24 +18,24 @@ use super::reply::{ApiError, ErrorType};
 use super::tenant::Tenant;
 use crate::model::TenantId;
 use crate::promql::parse_selector;
-use crate::query::statistics::{LabelCounts, Values, highest};
-use crate::query::{Done, Job, QueryKind};
+use crate::query::statistics::{LabelCounts, LabelValueCounts, highest};
+use crate::query::{JobOutput, QueryJob, QueryKind};
 
 /// Default and maximum number of entries per list.
-const TOP: usize = 20;
-const MOST_TOP: usize = 500;
+const DEFAULT_LIMIT: usize = 20;
+const MAX_LIMIT: usize = 500;
 
 /// `GET|POST /api/v1/cardinality/label_names`: label names with the number of their values.
 pub async fn label_names(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     let top = top(&params)?;
-    let Done { value: counts, .. } = counted(&app, tenant, &params).await?;
+    let JobOutput { value: counts, .. } = counted(&app, tenant, &params).await?;
     let named = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
     let list: Vec<Value> =
         highest(named, top).into_iter().map(|(name, n)| json!({"label_name": name, "label_values_count": n})).collect();
-    let values: usize = counts.names.values().map(Values::len).sum();
-    let answer =
+    let values: usize = counts.names.values().map(LabelValueCounts::len).sum();
+    let body =
         json!({"label_values_count_total": values, "label_names_count": counts.names.len(), "cardinality": list});
-    Ok(Json(answer).into_response())
+    Ok(Json(body).into_response())
 }
 
 /// `GET|POST /api/v1/cardinality/label_values`: values of some labels with the number of their series.
@@ -49,7 +49,7 @@ pub async fn label_values(
         return Err(ApiError::new(ErrorType::BadData, "'label_names[]' param is required"));
     }
     let top = top(&params)?;
-    let Done { value: counts, .. } = counted(&app, tenant, &params).await?;
+    let JobOutput { value: counts, .. } = counted(&app, tenant, &params).await?;
     let mut labels: Vec<(u64, Value)> = wanted.iter().map(|name| describe(name, &counts, top)).collect();
     labels.sort_by_key(|(series, _)| Reverse(*series));
     let labels: Vec<Value> = labels.into_iter().map(|(_, label)| label).collect();
@@ -65,14 +65,14 @@ fn describe(name: &str, counts: &LabelCounts, top: usize) -> (u64, Value) {
         highest(all, top).into_iter().map(|(value, n)| json!({"label_value": value, "series_count": n})).collect();
     let label = json!({
         "label_name": name,
-        "label_values_count": values.map_or(0, Values::len),
+        "label_values_count": values.map_or(0, LabelValueCounts::len),
         "series_count": series,
         "cardinality": list,
     });
     (series, label)
 }
 
-async fn counted(app: &App, tenant: TenantId, params: &Params) -> Result<Done<LabelCounts>, ApiError> {
+async fn counted(app: &App, tenant: TenantId, params: &Params) -> Result<JobOutput<LabelCounts>, ApiError> {
     let text = params.get("selector").unwrap_or_default().to_owned();
     let matchers = match text.as_str() {
         "" => Vec::new(),
@@ -88,18 +88,18 @@ async fn counted(app: &App, tenant: TenantId, params: &Params) -> Result<Done<La
             ));
         }
     }
-    let job = Job { tenant, kind: QueryKind::Statistics, text, times: None };
-    let found = app.queries.look_up(job, move |leaf, active| {
-        async move { leaf.label_counts(&active.job.tenant, &matchers, &active.budget).await }.boxed()
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
+    let found = app.queries.look_up(job, move |querier, active| {
+        async move { querier.label_counts(&active.job.tenant, &matchers, &active.budget).await }.boxed()
     });
     found.await.map_err(|e| ApiError::of(&e))
 }
 
 fn top(params: &Params) -> Result<usize, ApiError> {
-    let bad = |what: String| ApiError::new(ErrorType::BadData, what);
-    let Some(text) = params.get("limit") else { return Ok(TOP) };
+    let bad = |message: String| ApiError::new(ErrorType::BadData, message);
+    let Some(text) = params.get("limit") else { return Ok(DEFAULT_LIMIT) };
     match text.parse::<usize>() {
-        Ok(n) if n > MOST_TOP => Err(bad(format!("'limit' param cannot be greater than '{MOST_TOP}'"))),
+        Ok(n) if n > MAX_LIMIT => Err(bad(format!("'limit' param cannot be greater than '{MAX_LIMIT}'"))),
         Ok(n) => Ok(n),
         Err(_) => Err(bad("'limit' param cannot be less than '0'".to_owned())),
     }

@@ -20,36 +20,37 @@ use crate::env::{Rng, SystemRng};
 use crate::meta::membership::attainable;
 use crate::meta::placement::copies;
 use crate::meta::state::SHARDS_MAX;
-use crate::meta::{self, Answer, Command, NodeStatus, Placement, placement, protocol, shard_of_group};
+use crate::meta::{self, Command, MetaReply, NodeStatus, Placement, placement, protocol, shard_of_group};
 use crate::model::{Epoch, NodeId};
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
 /// How long groups may take to elect a leader after losing a node, and how often they are polled.
-const ELECTIONS: Duration = Duration::from_secs(10);
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a request waits for the shards of an old epoch to flush to the bucket.
-const RETIREMENT: Duration = Duration::from_secs(15);
+const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The parameter that allows a change to leave shards with fewer copies.
 const FEWER_COPIES: &str = "fewer_copies";
 
 /// How long to keep probing before a node counts as unreachable: it may be busy or starting.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `GET /api/v1/cluster`. With `members=all`, the membership of groups without a local replica is fetched from other
 /// nodes.
 pub async fn status(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let ask_others = match params.get("members") {
+    let include_remote = match params.get("members") {
         None => false,
         Some("all") => true,
         Some(other) => return Err(ApiError::parameter("members", format!("{other:?} is not known, \"all\" is"))),
     };
-    let answering = app.cluster.answering().await;
+    let reachable = app.cluster.reachable_nodes().await;
     let state = app.cluster.views.current();
-    let members = if ask_others { all_members(&app, &state, &answering).await } else { members_here(&app, &state) };
+    let members =
+        if include_remote { all_members(&app, &state, &reachable).await } else { local_members(&app, &state) };
     let nodes: Vec<Value> =
-        state.nodes.values().map(|node| describe_node(&app, &state, node, answering.contains(&node.id))).collect();
+        state.nodes.values().map(|node| describe_node(&app, &state, node, reachable.contains(&node.id))).collect();
     let group = |(id, placement): (&GroupId, &Placement)| {
         let leader = replica(&app, *id).and_then(|group| Some(group.leader()?.1));
         describe_group(*id, placement, members.get(id), leader)
@@ -65,41 +66,42 @@ pub async fn status(State(app): State<App>, params: Params) -> Result<Response, 
         "protocolLevel": state.protocol_level(),
         "epochs": state.epochs.iter().map(|map| json!({"epoch": map.epoch.0, "shards": map.shards})).collect::<Vec<_>>(),
         // Shards that can serve neither reads nor writes, with the reason.
-        "unavailable": state.describe_lack(&state.without_majority(&answering), &answering),
+        "unavailable": state.describe_quorum_loss(&state.without_majority(&reachable), &reachable),
         "nodes": nodes,
         "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
-        "settled": ask_others.then(|| is_settled(&state, &members, &answering)),
+        "settled": include_remote.then(|| is_settled(&state, &members, &reachable)),
     })))
 }
 
 /// Membership of the groups with a local replica.
-fn members_here(app: &App, state: &meta::State) -> BTreeMap<GroupId, Members> {
+fn local_members(app: &App, state: &meta::State) -> BTreeMap<GroupId, Members> {
     state.groups.keys().filter_map(|id| Some((*id, replica(app, *id)?.members()))).collect()
 }
 
 /// Membership of every group with a local replica or a reachable leader.
-async fn all_members(app: &App, state: &meta::State, answering: &BTreeSet<NodeId>) -> BTreeMap<GroupId, Members> {
-    let mut known = members_here(app, state);
+async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId>) -> BTreeMap<GroupId, Members> {
+    let mut known = local_members(app, state);
     let unknown = state.groups.iter().filter(|(id, _)| !known.contains_key(id));
-    let asked = unknown.map(|(id, placement)| async move {
-        let there = placement.voting_nodes().intersection(answering).copied().collect();
-        Some((*id, app.cluster.members_by(*id, there).await?))
+    let requests = unknown.map(|(id, placement)| async move {
+        let available = placement.voting_nodes().intersection(reachable).copied().collect();
+        Some((*id, app.cluster.fetch_members(*id, available).await?))
     });
-    let said: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    known.extend(said);
+    let responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+    known.extend(responses);
     known
 }
 
 /// Whether no replica move is in progress or planned. Meta may or may not be waiting for an unreachable node, so an
 /// empty plan under either assumption is enough.
-fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, answering: &BTreeSet<NodeId>) -> bool {
+fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, reachable: &BTreeSet<NodeId>) -> bool {
     let has_members = |(id, wanted): (&GroupId, &Placement)| {
         let members = members.get(id);
         members.is_some_and(|now| !now.is_joint() && now.voters == attainable(wanted, now).replicas)
     };
-    let rests = |live: &dyn Fn(NodeId) -> bool| placement::plan(state, live, &mut || ReplicaId(0)).is_empty();
-    state.groups.iter().all(has_members) && (rests(&|node| state.has(node)) || rests(&|node| answering.contains(&node)))
+    let has_no_moves = |live: &dyn Fn(NodeId) -> bool| placement::plan(state, live, &mut || ReplicaId(0)).is_empty();
+    state.groups.iter().all(has_members)
+        && (has_no_moves(&|node| state.has_node(node)) || has_no_moves(&|node| reachable.contains(&node)))
 }
 
 /// This node's replica of a group.
@@ -116,12 +118,12 @@ fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
     let (clock, me) = (&app.cluster.clock, app.cluster.peers.me().map(|me| me.node));
     let off = match me == Some(node) {
         true => Some(clock.off_by(clock.machine_ms())),
-        false => app.cluster.peers.pulses().clock_off_by(node, &**clock),
+        false => app.cluster.peers.probes().clock_off_by(node, &**clock),
     };
     off.map(|ms| ms as f64 / 1000.0)
 }
 
-fn describe_node(app: &App, state: &meta::State, node: &meta::Node, answers: bool) -> Value {
+fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable: bool) -> Value {
     let voters =
         || state.groups.iter().flat_map(|(group, placement)| placement.replicas.values().map(move |on| (group, on)));
     let preferred = state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
@@ -135,7 +137,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, answers: boo
             NodeStatus::Active => "active",
             NodeStatus::Draining => "draining",
         },
-        "answers": answers,
+        "answers": is_reachable,
         "clockOffsetSeconds": clock_offset(app, node.id),
         "version": protocol::release_of(&node.version),
         "protocolLevel": protocol::level_of(&node.version),
@@ -166,20 +168,20 @@ fn describe_group(group: GroupId, placement: &Placement, members: Option<&Member
 
 /// `POST /api/v1/admin/cluster/drain`: moves all replicas off the node and places no new ones on it.
 pub async fn drain(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let node = one(&named(&app, &params).await?)?;
+    let node = single_node(&named(&app, &params).await?)?;
     // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node stalls.
-    let takes = |other: &meta::Node| other.id != node && other.status == NodeStatus::Active;
-    all_answer(&app, &takes, "the other nodes must take over its replicas").await?;
+    let accepts_replicas = |other: &meta::Node| other.id != node && other.status == NodeStatus::Active;
+    check_reachable(&app, &accepts_replicas, "the other nodes must take over its replicas").await?;
     let drain = Command::SetNodeStatus(node, NodeStatus::Draining);
     if !is_set(&params, FEWER_COPIES)? {
-        keeps_copies(&app, std::slice::from_ref(&drain)).await?;
+        check_copies(&app, std::slice::from_ref(&drain)).await?;
     }
     propose(&app, drain).await
 }
 
 /// `POST /api/v1/admin/cluster/activate`: the node accepts replicas again.
 pub async fn activate(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let node = one(&named(&app, &params).await?)?;
+    let node = single_node(&named(&app, &params).await?)?;
     propose(&app, Command::SetNodeStatus(node, NodeStatus::Active)).await
 }
 
@@ -190,19 +192,19 @@ pub async fn remove(State(app): State<App>, params: Params) -> Result<Response, 
     let nodes = named(&app, &params).await?;
     match (force, lose_data) {
         (false, true) => return Err(ApiError::parameter("lose_data", "requires force")),
-        (true, true) => give_up_silent(&app, &nodes).await?,
+        (true, true) => abandon_unreachable_shards(&app, &nodes).await?,
         (_, false) => {}
     }
     // A shard that responds is never abandoned, whatever the parameters.
     if force {
-        can_be_spared(&app, &nodes).await?
+        check_removable(&app, &nodes).await?
     } else {
-        has_left(&app, &nodes).await?
+        check_drained(&app, &nodes).await?
     }
     let removals: Vec<Command> = nodes.iter().map(|node| Command::RemoveNode { node: *node, force }).collect();
     // Accepting data loss implies accepting fewer copies.
     if !fewer_copies && !lose_data {
-        keeps_copies(&app, &removals).await?;
+        check_copies(&app, &removals).await?;
     }
     for removal in removals {
         propose(&app, removal).await?;
@@ -211,21 +213,21 @@ pub async fn remove(State(app): State<App>, params: Params) -> Result<Response, 
 }
 
 /// Rejects changes that leave shards with fewer copies, after a short wait for unreachable nodes to return.
-async fn keeps_copies(app: &App, changes: &[Command]) -> Result<(), ApiError> {
-    let deadline = app.cluster.clock.monotonic() + SIGN_OF_LIFE;
+async fn check_copies(app: &App, changes: &[Command]) -> Result<(), ApiError> {
+    let deadline = app.cluster.clock.monotonic() + PROBE_TIMEOUT;
     loop {
-        let (state, answering) = (app.cluster.views.current(), app.cluster.answering().await);
-        let Some(shortage) = copies::shortage(&state, changes, &|node| answering.contains(&node)) else {
+        let (state, reachable) = (app.cluster.views.current(), app.cluster.reachable_nodes().await);
+        let Some(shortage) = copies::shortage(&state, changes, &|node| reachable.contains(&node)) else {
             return Ok(());
         };
-        if answering.len() == state.nodes.len() || app.cluster.clock.monotonic() >= deadline {
+        if reachable.len() == state.nodes.len() || app.cluster.clock.monotonic() >= deadline {
             let text = format!(
                 "{shortage}. Start more nodes first, or confirm with the parameter {FEWER_COPIES}=true or \
                  `metrolith cluster` with --fewer-copies"
             );
             return Err(conflict(text));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -238,43 +240,43 @@ fn is_set(params: &Params, name: &'static str) -> Result<bool, ApiError> {
 }
 
 /// How the groups depend on a set of nodes. Based on actual membership, which lags behind the placement.
-struct Held {
+struct NodeDependence {
     /// Groups with a voter on one of the nodes.
     groups: usize,
     /// Groups with no voter elsewhere.
-    only: usize,
+    sole_copy: usize,
     /// Groups that have no reachable majority without the nodes.
-    weak: usize,
+    without_majority: usize,
     /// Groups that do not respond.
-    silent: usize,
+    unresponsive: usize,
 }
 
-async fn held_by(app: &App, nodes: &BTreeSet<NodeId>) -> Held {
+async fn dependence_on(app: &App, nodes: &BTreeSet<NodeId>) -> NodeDependence {
     let state = app.cluster.views.current();
-    let asked = state
+    let requests = state
         .groups
         .iter()
         .map(|(group, placement)| app.cluster.members_of(*group, replica(app, *group), placement.voting_nodes()));
-    let (members, there) = tokio::join!(join_all(asked), app.cluster.answering());
+    let (members, available) = tokio::join!(join_all(requests), app.cluster.reachable_nodes());
     let count = |is: &dyn Fn(&Members) -> bool| members.iter().flatten().filter(|members| is(members)).count();
-    let stays = |on: &&NodeId| !nodes.contains(on) && there.contains(on);
-    Held {
+    let stays = |on: &&NodeId| !nodes.contains(on) && available.contains(on);
+    NodeDependence {
         // Count voters only: a node's meta learner is removed along with the node.
         groups: count(&|members| members.voters.values().any(|on| nodes.contains(on))),
-        only: count(&|members| members.voters.values().all(|on| nodes.contains(on))),
-        weak: count(&|members| members.voters.values().filter(stays).count() * 2 <= members.voters.len()),
-        silent: members.iter().filter(|members| members.is_none()).count(),
+        sole_copy: count(&|members| members.voters.values().all(|on| nodes.contains(on))),
+        without_majority: count(&|members| members.voters.values().filter(stays).count() * 2 <= members.voters.len()),
+        unresponsive: members.iter().filter(|members| members.is_none()).count(),
     }
 }
 
 /// Fails unless every group responds and has no voter on these nodes.
-async fn has_left(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
-    let Held { groups, silent, .. } = held_by(app, nodes).await;
-    if groups + silent == 0 {
+async fn check_drained(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
+    let NodeDependence { groups, unresponsive, .. } = dependence_on(app, nodes).await;
+    if groups + unresponsive == 0 {
         return Ok(());
     }
     let text = format!(
-        "{groups} groups still have replicas on {}, and {silent} groups do not answer: drain it first, which needs \
+        "{groups} groups still have replicas on {}, and {unresponsive} groups do not answer: drain it first, which needs \
          another node that takes them over, or wait until they have moved",
         list(nodes)
     );
@@ -282,88 +284,90 @@ async fn has_left(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
 }
 
 /// Fails unless every group can continue without these nodes. Retries, because groups they led need an election first.
-async fn can_be_spared(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
+async fn check_removable(app: &App, nodes: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let (clock, names) = (&app.cluster.clock, list(nodes));
-    let deadline = clock.monotonic() + ELECTIONS;
+    let deadline = clock.monotonic() + ELECTION_WAIT;
     loop {
-        let Held { only, weak, silent, .. } = held_by(app, nodes).await;
-        let text = match (only, silent, weak) {
+        let NodeDependence { sole_copy, without_majority, unresponsive, .. } = dependence_on(app, nodes).await;
+        let text = match (sole_copy, unresponsive, without_majority) {
             (0, 0, 0) => return Ok(()),
             (0, 0, _) => format!(
-                "{weak} groups have no majority without {names}, because others are down: start those first, or drain"
+                "{without_majority} groups have no majority without {names}, because others are down: start those first, or drain"
             ),
             (0, ..) => format!(
-                "{silent} groups do not answer, and {names} may have the only copy of their data: start all nodes that \
+                "{unresponsive} groups do not answer, and {names} may have the only copy of their data: start all nodes that \
                  are down, or give up that data with lose_data"
             ),
-            _ => format!("removing {names} would lose the only replica of {only} groups, and their data"),
+            _ => format!("removing {names} would lose the only replica of {sole_copy} groups, and their data"),
         };
-        if only > 0 || clock.monotonic() >= deadline {
+        if sole_copy > 0 || clock.monotonic() >= deadline {
             return Err(conflict(text));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over their
 /// series. Nodes in `gone` get none of them, even if reachable.
-async fn give_up_silent(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiError> {
+async fn abandon_unreachable_shards(app: &App, gone: &BTreeSet<NodeId>) -> Result<(), ApiError> {
     let clock = &app.cluster.clock;
-    let takes = |node: &meta::Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
-    if !app.cluster.views.current().nodes.values().any(takes) {
+    let accepts_replicas =
+        |node: &meta::Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
+    if !app.cluster.views.current().nodes.values().any(accepts_replicas) {
         return Err(conflict(format!("no node accepts replicas except {}: start or activate one first", list(gone))));
     }
-    let (others, why) =
+    let (others, reason) =
         (|node: &meta::Node| !gone.contains(&node.id), "cannot abandon shards that another node may hold");
-    all_answer(app, &others, why).await?;
+    check_reachable(app, &others, reason).await?;
     // Drain the nodes, so that they also get no replicas of shards that other nodes create meanwhile.
     for node in gone {
         propose(app, Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
     }
-    let deadline = clock.monotonic() + ELECTIONS;
+    let deadline = clock.monotonic() + ELECTION_WAIT;
     // A shard that responds once is alive, even if it is changing leader at the next poll.
-    let mut silent = silent_shards(app).await;
-    while !silent.is_empty() && clock.monotonic() < deadline {
-        tokio::time::sleep(ASK_AGAIN).await;
-        let still = silent_shards(app).await;
-        silent.retain(|group| still.contains(group));
+    let mut unresponsive = unreachable_shards(app).await;
+    while !unresponsive.is_empty() && clock.monotonic() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let still = unreachable_shards(app).await;
+        unresponsive.retain(|group| still.contains(group));
     }
     // Another node may have failed meanwhile.
-    all_answer(app, &others, why).await?;
+    check_reachable(app, &others, reason).await?;
     let state = app.cluster.views.current();
     let newest = state.shard_map;
     // A shard that is moving entirely onto the removed nodes is lost too.
-    let is_over =
-        |(group, placement): (&GroupId, &Placement)| silent.contains(group) || placement.voting_nodes().is_subset(gone);
+    let is_over = |(group, placement): (&GroupId, &Placement)| {
+        unresponsive.contains(group) || placement.voting_nodes().is_subset(gone)
+    };
     let of_newest = |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
     if state.groups.iter().filter(|(group, _)| of_newest(group)).any(is_over) {
-        let there = app.cluster.answering().await;
-        begin_epoch(app, newest.shards, &|node| there.contains(&node) && !gone.contains(&node)).await?;
+        let available = app.cluster.reachable_nodes().await;
+        begin_epoch(app, newest.shards, &|node| available.contains(&node) && !gone.contains(&node)).await?;
     }
-    for group in &silent {
+    for group in &unresponsive {
         tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
         propose(app, Command::Emptied(*group)).await?;
     }
     // Wait for the other shards of the old epoch to flush to the bucket.
-    current(app).await?;
-    let deadline = clock.monotonic() + RETIREMENT;
+    sync_meta(app).await?;
+    let deadline = clock.monotonic() + RETIREMENT_TIMEOUT;
     while app.cluster.views.current().epochs.len() > 1 {
         if clock.monotonic() >= deadline {
             let text = "unreachable shards were abandoned; the other shards of their epoch are still flushing to \
                         the bucket. Repeat this in a minute";
             return Err(conflict(text.to_owned()));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Shards without a reachable leader, excluding those already emptied.
-async fn silent_shards(app: &App) -> BTreeSet<GroupId> {
+async fn unreachable_shards(app: &App) -> BTreeSet<GroupId> {
     let state = app.cluster.views.current();
     let shards = state.groups.keys().filter(|group| **group != meta::META && !state.emptied.contains(group));
     let shards = shards.map(|group| (*group, replica(app, *group))).collect();
-    app.cluster.leaderless(shards, &app.cluster.answering().await).await
+    app.cluster.leaderless(shards, &app.cluster.reachable_nodes().await).await
 }
 
 /// `POST /api/v1/admin/cluster/reshard`: starts an epoch with the given number of shards.
@@ -371,18 +375,22 @@ pub async fn reshard(State(app): State<App>, params: Params) -> Result<Response,
     let text = params.get("shards").ok_or_else(|| ApiError::parameter("shards", "is missing"))?;
     let wrong = || ApiError::parameter("shards", format!("{text:?} is not a number from 1 to {SHARDS_MAX}"));
     let shards = text.parse().ok().filter(|n| (1..=SHARDS_MAX).contains(n)).ok_or_else(wrong)?;
-    current(&app).await?;
-    all_answer(&app, &|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
+    sync_meta(&app).await?;
+    check_reachable(&app, &|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
     begin_epoch(&app, shards, &|_| true).await
 }
 
 /// Starts an epoch with `shards` shards on the `available` nodes.
-async fn begin_epoch(app: &App, shards: u32, there: &(dyn Fn(NodeId) -> bool + Sync)) -> Result<Response, ApiError> {
+async fn begin_epoch(
+    app: &App,
+    shards: u32,
+    available: &(dyn Fn(NodeId) -> bool + Sync),
+) -> Result<Response, ApiError> {
     let state = app.cluster.views.current();
     let epoch = Epoch(state.shard_map.epoch.0 + 1);
     let mut fresh = || ReplicaId(SystemRng.next_u64());
-    let there = |node| there(node) && !state.nodes.get(&node).is_some_and(meta::Node::is_lost);
-    let shards = placement::place_epoch(&state, epoch, shards, &there, &mut fresh);
+    let available = |node| available(node) && !state.nodes.get(&node).is_some_and(meta::Node::is_lost);
+    let shards = placement::place_epoch(&state, epoch, shards, &available, &mut fresh);
     if shards.is_empty() {
         return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
     }
@@ -391,21 +399,25 @@ async fn begin_epoch(app: &App, shards: u32, there: &(dyn Fn(NodeId) -> bool + S
 
 /// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts writes
 /// if a majority of its initial members never starts.
-async fn all_answer(app: &App, needed: &(dyn Fn(&meta::Node) -> bool + Sync), why: &str) -> Result<(), ApiError> {
+async fn check_reachable(
+    app: &App,
+    needed: &(dyn Fn(&meta::Node) -> bool + Sync),
+    reason: &str,
+) -> Result<(), ApiError> {
     let state = app.cluster.views.current();
-    let deadline = app.cluster.clock.monotonic() + SIGN_OF_LIFE;
+    let deadline = app.cluster.clock.monotonic() + PROBE_TIMEOUT;
     loop {
-        let answering = app.cluster.answering().await;
-        let is_missing = |node: &&meta::Node| needed(node) && !node.is_lost() && !answering.contains(&node.id);
+        let reachable = app.cluster.reachable_nodes().await;
+        let is_missing = |node: &&meta::Node| needed(node) && !node.is_lost() && !reachable.contains(&node.id);
         let missing: Vec<&str> = state.nodes.values().filter(is_missing).map(|node| node.name.as_str()).collect();
         if missing.is_empty() {
             return Ok(());
         }
         if app.cluster.clock.monotonic() >= deadline {
             let names = missing.join(", ");
-            return Err(conflict(format!("{why}, and these do not answer: {names}. Wait for them, or remove them")));
+            return Err(conflict(format!("{reason}, and these do not answer: {names}. Wait for them, or remove them")));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -420,12 +432,12 @@ fn conflict(text: String) -> ApiError {
 }
 
 /// Catches up with meta, so that a node name resolves to the node that has it now.
-async fn current(app: &App) -> Result<(), ApiError> {
+async fn sync_meta(app: &App) -> Result<(), ApiError> {
     app.cluster.barrier().await.map(drop).map_err(|e| ApiError::of(&e))
 }
 
 async fn named(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError> {
-    current(app).await?;
+    sync_meta(app).await?;
     let state = app.cluster.views.current();
     let none = |text| ApiError::new(ErrorType::NotFound, format!("the cluster has no node {text:?}"));
     let named = params.all("node").filter(|text| !text.is_empty());
@@ -437,7 +449,7 @@ async fn named(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError>
     Ok(nodes)
 }
 
-fn one(nodes: &BTreeSet<NodeId>) -> Result<NodeId, ApiError> {
+fn single_node(nodes: &BTreeSet<NodeId>) -> Result<NodeId, ApiError> {
     match nodes.first() {
         Some(node) if nodes.len() == 1 => Ok(*node),
         _ => Err(ApiError::parameter("node", "is given more than once: name one node per request")),
@@ -446,9 +458,9 @@ fn one(nodes: &BTreeSet<NodeId>) -> Result<NodeId, ApiError> {
 
 async fn propose(app: &App, command: Command) -> Result<Response, ApiError> {
     match app.cluster.propose(command).await.map_err(|e| ApiError::of(&e))? {
-        Answer::Done => Ok(no_data()),
-        Answer::Refused(refusal) => Err(ApiError::of(&refusal)),
-        Answer::Committed(_) | Answer::Joined { .. } | Answer::Leased(_) => {
+        MetaReply::Done => Ok(no_data()),
+        MetaReply::Refused(refusal) => Err(ApiError::of(&refusal)),
+        MetaReply::Committed(_) | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
             Err(ApiError::new(ErrorType::Internal, "unexpected reply from meta"))
         }
     }

@@ -19,39 +19,39 @@ use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
 
 /// How long a node may take to flush the shards it leads.
-const FLUSH: Duration = Duration::from_secs(300);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum attempts while shards are changing leaders.
-const ROUNDS: u32 = 20;
-const PAUSE: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: u32 = 20;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for the table logs to reach the bucket.
-const COPIES: Duration = Duration::from_secs(60);
+const TABLE_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `POST /api/v1/admin/cluster/flush`.
 pub async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     let work = tokio::spawn(async move {
         flush_shards(&app).await?;
-        copied(&app).await
+        wait_for_table_logs(&app).await
     });
     work.await.map_err(|e| ApiError::new(ErrorType::Internal, format!("flush failed: {e}")))??;
     Ok(no_data())
 }
 
 async fn flush_shards(app: &App) -> Result<(), ApiError> {
-    let mut lacking = String::new();
-    for _ in 0..ROUNDS {
+    let mut last_error = String::new();
+    for _ in 0..MAX_ATTEMPTS {
         app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
         let state = app.cluster.views.current();
-        let answers = join_all(state.nodes.keys().map(|node| async move { (*node, flush_on(app, *node).await) })).await;
-        let flushed: BTreeSet<GroupId> = answers.iter().flat_map(|(_, answer)| answer).flatten().copied().collect();
+        let results = join_all(state.nodes.keys().map(|node| async move { (*node, flush_on(app, *node).await) })).await;
+        let flushed: BTreeSet<GroupId> = results.iter().flat_map(|(_, result)| result).flatten().copied().collect();
         let missing = shards_of(&state).find(|group| !flushed.contains(group));
         let Some(missing) = missing else { return Ok(()) };
-        let why =
-            answers.iter().filter_map(|(node, answer)| Some(format!("; node {node}: {}", answer.as_ref().err()?)));
-        lacking = format!("{} is not flushed{}", missing.name(), why.collect::<String>());
-        tokio::time::sleep(PAUSE).await;
+        let reasons =
+            results.iter().filter_map(|(node, result)| Some(format!("; node {node}: {}", result.as_ref().err()?)));
+        last_error = format!("{} is not flushed{}", missing.name(), reasons.collect::<String>());
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    Err(ApiError::new(ErrorType::Unavailable, lacking))
+    Err(ApiError::new(ErrorType::Unavailable, last_error))
 }
 
 /// Flushes one node and returns the shards it flushed.
@@ -59,8 +59,9 @@ async fn flush_on(app: &App, node: NodeId) -> Result<Vec<GroupId>, String> {
     if app.cluster.peers.me().map(|me| me.node) == Some(node) {
         return app.ingest.flush_now().await.map_err(|e| e.to_string());
     }
-    let answered = tokio::time::timeout(FLUSH, app.cluster.peers.flush(node, FLUSH)).await;
-    let groups = answered.map_err(|_| format!("timed out after {} s", FLUSH.as_secs()))?.map_err(|e| e.reason())?;
+    let response = tokio::time::timeout(FLUSH_TIMEOUT, app.cluster.peers.flush(node, FLUSH_TIMEOUT)).await;
+    let groups =
+        response.map_err(|_| format!("timed out after {} s", FLUSH_TIMEOUT.as_secs()))?.map_err(|e| e.reason())?;
     Ok(groups.into_iter().map(GroupId).collect())
 }
 
@@ -69,7 +70,7 @@ fn shards_of(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
 }
 
 /// Waits until the bucket has all table versions committed so far.
-async fn copied(app: &App) -> Result<(), ApiError> {
+async fn wait_for_table_logs(app: &App) -> Result<(), ApiError> {
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let mut views = app.cluster.views.clone();
     let decided: BTreeMap<TenantId, Option<u64>> =
@@ -81,10 +82,10 @@ async fn copied(app: &App) -> Result<(), ApiError> {
         decided.iter().filter(lacks).count()
     };
     let all = async { while missing(&views.current()) > 0 && views.changed().await.is_some() {} };
-    if tokio::time::timeout(COPIES, all).await.is_err() {
+    if tokio::time::timeout(TABLE_LOG_TIMEOUT, all).await.is_err() {
         let missing = missing(&app.cluster.views.current());
-        let what = format!("the samples are flushed, but the logs of {missing} tables have not reached the bucket");
-        return Err(ApiError::new(ErrorType::Unavailable, what));
+        let message = format!("the samples are flushed, but the logs of {missing} tables have not reached the bucket");
+        return Err(ApiError::new(ErrorType::Unavailable, message));
     }
     Ok(())
 }

@@ -66,8 +66,8 @@ fn foreign_origin(uri: &Uri, headers: &HeaderMap, external_url: &str) -> Option<
     let external = Url::parse(external_url).ok().map(|url| url.origin());
     // HTTP/2 has the host in the URI.
     let mut hosts: Vec<&str> = uri.authority().map(|authority| authority.as_str()).into_iter().collect();
-    hosts.extend(texts(headers, header::HOST));
-    let forwarded = texts(headers, HeaderName::from_static(FORWARDED_HOST));
+    hosts.extend(header_values(headers, header::HOST));
+    let forwarded = header_values(headers, HeaderName::from_static(FORWARDED_HOST));
     hosts.extend(forwarded.into_iter().flat_map(|list| list.split(',')).map(str::trim));
     let is_own = |origin: &&str| {
         // Pages with an opaque origin send `null`, which is not a URL.
@@ -75,19 +75,19 @@ fn foreign_origin(uri: &Uri, headers: &HeaderMap, external_url: &str) -> Option<
         // Behind a proxy the scheme of the request is unknown, so the default port is that of the page's scheme.
         let is_host = |host: &&str| {
             let host = Url::parse(&format!("{}://{host}", page.scheme()));
-            host.is_ok_and(|host| host.has_host() && place(&host) == place(&page))
+            host.is_ok_and(|host| host.has_host() && host_and_port(&host) == host_and_port(&page))
         };
         external.as_ref() == Some(&page.origin()) || hosts.iter().any(is_host)
     };
-    texts(headers, header::ORIGIN).into_iter().find(|origin| !is_own(origin)).map(str::to_owned)
+    header_values(headers, header::ORIGIN).into_iter().find(|origin| !is_own(origin)).map(str::to_owned)
 }
 
 /// All values of a header.
-fn texts(headers: &HeaderMap, name: HeaderName) -> Vec<&str> {
+fn header_values(headers: &HeaderMap, name: HeaderName) -> Vec<&str> {
     headers.get_all(name).iter().map(|value| value.to_str().unwrap_or_default()).collect()
 }
 
-fn place(url: &Url) -> (Option<&str>, Option<u16>) {
+fn host_and_port(url: &Url) -> (Option<&str>, Option<u16>) {
     (url.host_str(), url.port_or_known_default())
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_of_the_host_it_asks_or_of_the_external_url_or_foreign() {
+    fn an_origin_is_foreign_unless_it_matches_the_host_or_external_url() {
         let is_foreign = |origin: &str, host: &str, forwarded: &str| {
             let mut headers = HeaderMap::new();
             for (name, text) in [("origin", origin), ("host", host), (FORWARDED_HOST, forwarded)] {

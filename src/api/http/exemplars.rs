@@ -13,15 +13,15 @@ use axum::response::Response;
 use futures::FutureExt;
 
 use super::App;
-use super::body::List;
+use super::body::JsonList;
 use super::json::{push_labels, push_number, push_time};
 use super::params::Params;
-use super::query::tree_of;
+use super::query::parse_ast;
 use super::reply::{ApiError, ErrorType, enveloped, no_data};
 use super::tenant::Tenant;
 use crate::model::{Exemplar, Labels, Matcher, TimeRange};
 use crate::promql::ast::{Ast, Expr};
-use crate::query::{Done, Job, QueryKind};
+use crate::query::{JobOutput, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/query_exemplars`.
 pub async fn exemplars(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
@@ -32,26 +32,26 @@ pub async fn exemplars(State(app): State<App>, Tenant(tenant): Tenant, params: P
         return Err(ApiError::new(ErrorType::BadData, "end timestamp must not be before start timestamp"));
     }
     // Prometheus does not name the parameter here.
-    let selectors = selectors_of(&tree_of(&app, &params).map_err(|e| ApiError::new(ErrorType::BadData, e))?);
+    let selectors = selectors_of(&parse_ast(&app, &params).map_err(|e| ApiError::new(ErrorType::BadData, e))?);
     if selectors.is_empty() {
         return Ok(no_data());
     }
     let text = params.get("query").unwrap_or_default().to_owned();
-    let job = Job { tenant, kind: QueryKind::Exemplars, text, times: None };
-    let found = app.queries.look_up(job, move |leaf, active| {
-        async move { leaf.exemplars(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
+    let job = QueryJob { tenant, kind: QueryKind::Exemplars, text, times: None };
+    let found = app.queries.look_up(job, move |querier, active| {
+        async move { querier.exemplars(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
-    let Done { value, active } = found.await.map_err(|e| ApiError::of(&e))?;
-    Ok(enveloped(List::new(value.into_iter(), push_series), &[], &[], active))
+    let JobOutput { value, active } = found.await.map_err(|e| ApiError::of(&e))?;
+    Ok(enveloped(JsonList::new(value.into_iter(), push_series), &[], &[], active))
 }
 
 /// The distinct matcher lists of a query's selectors.
 #[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
 fn selectors_of(ast: &Ast) -> Vec<Vec<Matcher>> {
-    let (mut selectors, mut known) = (Vec::new(), HashSet::new());
+    let (mut selectors, mut seen) = (Vec::new(), HashSet::new());
     for id in ast.post_order(ast.root) {
         if let Expr::Vector(selector) = ast.expr(id)
-            && known.insert(&selector.matchers)
+            && seen.insert(&selector.matchers)
         {
             selectors.push(selector.matchers.clone());
         }

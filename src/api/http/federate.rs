@@ -16,7 +16,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::App;
-use super::body::{PIECE_BYTES, Pieces, body_of};
+use super::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use super::params::Params;
 use super::reply::read_error;
 use super::tenant::Tenant;
@@ -25,10 +25,10 @@ use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::number::format_g;
 use crate::model::{Histogram, Labels, METRIC_NAME};
 use crate::promql::exec::column::Sample;
-use crate::query::{Done, Job, Newest, QueryKind};
+use crate::query::{JobOutput, NewestSample, QueryJob, QueryKind};
 
 /// `Accept` parameter of clients that support quoted UTF-8 names.
-const ANY_NAME: &str = "escaping=allow-utf-8";
+const ALLOW_UTF8: &str = "escaping=allow-utf-8";
 /// Protobuf message type of a metric family.
 const FAMILY: &str = "io.prometheus.client.MetricFamily";
 
@@ -36,22 +36,24 @@ const FAMILY: &str = "io.prometheus.client.MetricFamily";
 pub async fn federate(State(app): State<App>, Tenant(tenant): Tenant, headers: HeaderMap, params: Params) -> Response {
     let selectors = match params.selectors() {
         Ok(selectors) => selectors,
-        Err(what) => return (StatusCode::BAD_REQUEST, what).into_response(),
+        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
     let text = params.all("match[]").collect::<Vec<_>>().join(", ");
-    let job = Job { tenant, kind: QueryKind::Federate, text, times: None };
+    let job = QueryJob { tenant, kind: QueryKind::Federate, text, times: None };
     let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    let any_name = accept.contains(ANY_NAME);
+    let allow_utf8 = accept.contains(ALLOW_UTF8);
     match app.queries.newest(job, selectors, app.queries.now_ms()).await {
         Err(e) => read_error(&e),
-        Ok(Done { value, active }) => {
-            let form = Form::preferred(accept);
+        Ok(JobOutput { value, active }) => {
+            let form = FederateFormat::preferred(accept);
             let body = match form {
-                Form::Messages => body_of(protobuf::Families::new(value, any_name), active),
-                Form::Text => body_of(Page { rest: value.into_iter(), family: None, any_name }, active),
+                FederateFormat::Protobuf => body_of(protobuf::FederateProtobuf::new(value, allow_utf8), active),
+                FederateFormat::Text => {
+                    body_of(FederateText { rest: value.into_iter(), family: None, allow_utf8 }, active)
+                }
             };
             let mut response = Response::new(body);
-            let content_type = HeaderValue::from_static(form.content_type(any_name));
+            let content_type = HeaderValue::from_static(form.content_type(allow_utf8));
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response
         }
@@ -59,12 +61,12 @@ pub async fn federate(State(app): State<App>, Tenant(tenant): Tenant, headers: H
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Form {
+enum FederateFormat {
     Text,
-    Messages,
+    Protobuf,
 }
 
-impl Form {
+impl FederateFormat {
     /// The supported format with the highest weight in `accept`; the first on a tie, and text by default.
     fn preferred(accept: &str) -> Self {
         let (mut best, mut best_weight) = (Self::Text, 0.0);
@@ -74,7 +76,7 @@ impl Form {
             let parameter = |name: &str| parts.clone().find_map(|p| p.strip_prefix(name)?.strip_prefix('='));
             let form = match (kind, parameter("proto"), parameter("encoding")) {
                 ("text/plain", ..) => Self::Text,
-                ("application/vnd.google.protobuf", Some(FAMILY), Some("delimited")) => Self::Messages,
+                ("application/vnd.google.protobuf", Some(FAMILY), Some("delimited")) => Self::Protobuf,
                 _ => continue,
             };
             let weight = parameter("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
@@ -85,14 +87,14 @@ impl Form {
         best
     }
 
-    fn content_type(self, any_name: bool) -> &'static str {
-        match (self, any_name) {
+    fn content_type(self, allow_utf8: bool) -> &'static str {
+        match (self, allow_utf8) {
             (Self::Text, false) => "text/plain; version=0.0.4; charset=utf-8",
             (Self::Text, true) => "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8",
-            (Self::Messages, false) => {
+            (Self::Protobuf, false) => {
                 "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited"
             }
-            (Self::Messages, true) => {
+            (Self::Protobuf, true) => {
                 "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited; \
                  escaping=allow-utf-8"
             }
@@ -101,16 +103,16 @@ impl Form {
 }
 
 /// Incremental encoder for the text format.
-struct Page {
-    rest: std::vec::IntoIter<Newest>,
+struct FederateText {
+    rest: std::vec::IntoIter<NewestSample>,
     /// Name of the previous family, and whether it is a histogram.
     family: Option<(String, bool)>,
-    any_name: bool,
+    allow_utf8: bool,
 }
 
-impl Pieces for Page {
+impl ChunkedBody for FederateText {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             let Some(newest) = self.rest.next() else { return false };
             self.write(out, &newest);
         }
@@ -118,8 +120,8 @@ impl Pieces for Page {
     }
 }
 
-impl Page {
-    fn write(&mut self, out: &mut Vec<u8>, newest: &Newest) {
+impl FederateText {
+    fn write(&mut self, out: &mut Vec<u8>, newest: &NewestSample) {
         let name = newest.labels.metric();
         let histogram = match &newest.sample {
             Sample::Histogram(h) if h.is_custom() => Some(h),
@@ -143,7 +145,7 @@ impl Page {
     }
 
     /// Writes cumulative buckets, sum and count.
-    fn write_histogram(&self, out: &mut Vec<u8>, newest: &Newest, h: &Histogram) {
+    fn write_histogram(&self, out: &mut Vec<u8>, newest: &NewestSample, h: &Histogram) {
         let filled = buckets(h);
         let mut filled = filled.iter().peekable();
         let mut below = 0.0;
@@ -158,9 +160,9 @@ impl Page {
         self.write_sample(out, newest, "_count", None, h.count);
     }
 
-    fn write_sample(&self, out: &mut Vec<u8>, newest: &Newest, suffix: &str, le: Option<&str>, v: f64) {
+    fn write_sample(&self, out: &mut Vec<u8>, newest: &NewestSample, suffix: &str, le: Option<&str>, v: f64) {
         let labels = &newest.labels;
-        let quoted = self.any_name && !is_legacy_metric_name(labels.metric());
+        let quoted = self.allow_utf8 && !is_legacy_metric_name(labels.metric());
         if !quoted {
             self.write_family(out, labels.metric(), suffix);
         }
@@ -191,18 +193,18 @@ impl Page {
     fn write_name(&self, out: &mut Vec<u8>, name: &str, plain: bool) {
         if plain {
             out.extend_from_slice(name.as_bytes());
-        } else if self.any_name {
+        } else if self.allow_utf8 {
             out.push(b'"');
             push_escaped(out, name);
             out.push(b'"');
         } else {
-            out.extend_from_slice(legible(name).as_bytes());
+            out.extend_from_slice(escape_legacy(name).as_bytes());
         }
     }
 }
 
 /// Escapes a name for legacy clients by replacing invalid characters with `_`.
-fn legible(name: &str) -> String {
+fn escape_legacy(name: &str) -> String {
     let digit_first = name.starts_with(|c: char| c.is_ascii_digit()).then_some('_');
     let plain = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' });
     digit_first.into_iter().chain(plain).collect()
@@ -228,19 +230,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_is_the_one_preferred() {
+    fn accept_selects_the_format() {
         let messages = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
         for (accept, form) in [
-            (String::new(), Form::Text),
-            ("*/*".into(), Form::Text),
-            (messages.to_owned(), Form::Messages),
-            (format!("{messages};q=0.6,application/openmetrics-text;version=1.0.0;q=0.9,*/*;q=0.1"), Form::Messages),
-            (format!("text/plain;version=0.0.4;q=0.5, {messages};q=0.4"), Form::Text),
-            (format!("text/plain;q=0.5,{}", messages.replace(";", " ; ")), Form::Messages),
-            (messages.replace("delimited", "text"), Form::Text),
-            (format!("{messages};q=0"), Form::Text),
+            (String::new(), FederateFormat::Text),
+            ("*/*".into(), FederateFormat::Text),
+            (messages.to_owned(), FederateFormat::Protobuf),
+            (
+                format!("{messages};q=0.6,application/openmetrics-text;version=1.0.0;q=0.9,*/*;q=0.1"),
+                FederateFormat::Protobuf,
+            ),
+            (format!("text/plain;version=0.0.4;q=0.5, {messages};q=0.4"), FederateFormat::Text),
+            (format!("text/plain;q=0.5,{}", messages.replace(";", " ; ")), FederateFormat::Protobuf),
+            (messages.replace("delimited", "text"), FederateFormat::Text),
+            (format!("{messages};q=0"), FederateFormat::Text),
         ] {
-            assert_eq!(Form::preferred(&accept), form, "{accept}");
+            assert_eq!(FederateFormat::preferred(&accept), form, "{accept}");
         }
     }
 }

@@ -8,7 +8,7 @@
 use crate::model::labels::Quoted;
 
 /// Maximum parameters per URL or form: two bytes of input use far more memory once decoded.
-pub const MOST_PAIRS: usize = 10_000;
+pub const MAX_PAIRS: usize = 10_000;
 
 /// Decoded name-value pairs, in order.
 #[derive(Debug, Clone, Default)]
@@ -20,12 +20,12 @@ pub struct Form {
 
 /// The input has more than [`MAX_PAIRS`] parameters.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TooMany;
+pub struct TooManyPairs;
 
 impl Form {
     /// Adds the pairs of `a=1&b=2`.
-    pub fn read(&mut self, encoded: &[u8]) -> Result<(), TooMany> {
-        let most = self.pairs.len() + MOST_PAIRS;
+    pub fn read(&mut self, encoded: &[u8]) -> Result<(), TooManyPairs> {
+        let max_len = self.pairs.len() + MAX_PAIRS;
         for pair in encoded.split(|b| *b == b'&').filter(|pair| !pair.is_empty()) {
             let read = match pair.contains(&b';') {
                 true => Err("invalid semicolon separator in query".to_owned()),
@@ -36,24 +36,24 @@ impl Form {
                 }
             };
             match read {
-                Ok(_) if self.pairs.len() == most => return Err(TooMany),
+                Ok(_) if self.pairs.len() == max_len => return Err(TooManyPairs),
                 Ok(pair) => self.pairs.push(pair),
-                Err(problem) => self.note(problem),
+                Err(problem) => self.record_problem(problem),
             }
         }
         Ok(())
     }
 
     /// Records an error if it is the first.
-    pub fn note(&mut self, problem: String) {
+    pub fn record_problem(&mut self, problem: String) {
         self.problem.get_or_insert(problem);
     }
 
     /// Adds the values of a `multipart/form-data` body; files are left out. All or nothing, as Go does.
-    pub fn read_parts(&mut self, body: &[u8], boundary: &str) -> Result<(), TooMany> {
+    pub fn read_parts(&mut self, body: &[u8], boundary: &str) -> Result<(), TooManyPairs> {
         let Some(parts) = parts(body, boundary) else { return Ok(()) };
-        if parts.len() > MOST_PAIRS {
-            return Err(TooMany);
+        if parts.len() > MAX_PAIRS {
+            return Err(TooManyPairs);
         }
         self.pairs.extend(parts);
         Ok(())
@@ -191,9 +191,9 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
 }
 
 /// Splits `text` around the first `separator`.
-fn after<'a>(text: &'a [u8], wanted: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let at = text.windows(wanted.len()).position(|w| w == wanted)?;
-    Some((&text[..at], &text[at + wanted.len()..]))
+fn after<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+    let at = text.windows(separator.len()).position(|w| w == separator)?;
+    Some((&text[..at], &text[at + separator.len()..]))
 }
 
 #[cfg(test)]
@@ -220,8 +220,8 @@ mod tests {
 
     #[test]
     fn the_number_of_pairs_is_bounded() {
-        assert_eq!(Form::default().read(&b"a&".repeat(MOST_PAIRS)), Ok(()));
-        assert_eq!(Form::default().read(&b"a&".repeat(MOST_PAIRS + 1)), Err(TooMany));
+        assert_eq!(Form::default().read(&b"a&".repeat(MAX_PAIRS)), Ok(()));
+        assert_eq!(Form::default().read(&b"a&".repeat(MAX_PAIRS + 1)), Err(TooManyPairs));
     }
 
     #[test]

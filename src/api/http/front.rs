@@ -12,9 +12,9 @@ use super::health;
 
 /// A router whose routes are installed after the socket starts serving.
 #[derive(Clone, Default)]
-pub struct Front(Arc<OnceLock<Router>>);
+pub struct StartupRouter(Arc<OnceLock<Router>>);
 
-impl Front {
+impl StartupRouter {
     /// Returns the router to serve from the start.
     pub fn router(&self) -> Router {
         let routes = Arc::clone(&self.0);
@@ -53,20 +53,20 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_starts_is_healthy_but_not_ready() {
-        let front = Front::default();
+        let front = StartupRouter::default();
         let served = front.router();
-        let ask = async |path: &str| {
+        let fetch = async |path: &str| {
             let request = Request::get(path).body(Body::empty()).unwrap();
             served.clone().oneshot(request).await.unwrap()
         };
-        assert_eq!(ask("/-/healthy").await.status(), 200);
+        assert_eq!(fetch("/-/healthy").await.status(), 200);
         for path in ["/-/ready", "/api/v1/write", "/metrics"] {
-            let answer = ask(path).await;
-            assert_eq!(answer.status(), 503, "{path}");
-            assert_eq!(answer.headers()[header::RETRY_AFTER], "1");
+            let response = fetch(path).await;
+            assert_eq!(response.status(), 503, "{path}");
+            assert_eq!(response.headers()[header::RETRY_AFTER], "1");
         }
         front.open(Router::new().route("/-/ready", get(|| async { "yes" })));
-        assert_eq!(ask("/-/ready").await.status(), 200);
-        assert_eq!(ask("/metrics").await.status(), 404);
+        assert_eq!(fetch("/-/ready").await.status(), 200);
+        assert_eq!(fetch("/metrics").await.status(), 404);
     }
 }

@@ -21,7 +21,7 @@ use crate::promql::histogram;
 use crate::query::QueryRequest;
 
 /// Maximum number of series shown.
-const MOST: usize = 1000;
+const MAX_SERIES: usize = 1000;
 
 /// `GET /graph`.
 pub async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Response {
@@ -41,7 +41,7 @@ pub async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params: Param
     };
     match app.queries.run(request).await {
         _ if text.is_empty() => page.push_str("<p>No query is given."),
-        Ok(answered) => show(&mut page, &answered.result.value),
+        Ok(output) => show(&mut page, &output.result.value),
         Err(e) => page.push_str(&format!("<p>{}", escaped(&e.to_string()))),
     }
     page.push('\n');
@@ -63,7 +63,7 @@ fn show(page: &mut String, value: &QueryValue) {
         QueryValue::String(_, text) => vec![(String::new(), String::from_utf8_lossy(text).into_owned())],
         QueryValue::Matrix(series) => series.iter().map(|one| (one.labels.to_string(), String::new())).collect(),
     };
-    let (shown, all) = (rows.len().min(MOST), rows.len());
+    let (shown, all) = (rows.len().min(MAX_SERIES), rows.len());
     page.push_str("<table>");
     for (labels, value) in &rows[..shown] {
         let _ = write!(page, "<tr><td><code>{}</code><td>{}", escaped(labels), escaped(value));
@@ -80,7 +80,7 @@ mod tests {
     use super::escaped;
 
     #[test]
-    fn texts_of_others_are_no_markup() {
+    fn untrusted_text_is_escaped() {
         assert_eq!(escaped("a{b=\"<i>&'\"}"), "a{b=&#34;&lt;i&gt;&amp;&#39;&#34;}");
     }
 }

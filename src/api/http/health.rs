@@ -13,14 +13,14 @@ use axum::response::{Html, IntoResponse, Response};
 use super::App;
 use super::reply::ApiError;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
-use crate::ingest::senders::ClockDoubt;
+use crate::ingest::senders::SenderClockSkew;
 use crate::telemetry::Exposition;
 
 /// Whether the node accepts requests.
 #[derive(Debug, Default)]
 pub struct Readiness {
     phase: AtomicU8,
-    alone: AtomicBool,
+    isolated: AtomicBool,
 }
 
 /// Distinguishes a stopping node from a starting one, as in Prometheus.
@@ -42,15 +42,16 @@ impl Readiness {
     }
 
     /// Records whether all other nodes are unreachable: without a majority nothing can be acknowledged or read.
-    pub fn set_alone(&self, alone: bool) {
-        if self.alone.swap(alone, Ordering::AcqRel) != alone {
-            let said = if alone { "not ready: no other node is reachable" } else { "other nodes are reachable again" };
-            tracing::warn!("{said}");
+    pub fn set_isolated(&self, isolated: bool) {
+        if self.isolated.swap(isolated, Ordering::AcqRel) != isolated {
+            let message =
+                if isolated { "not ready: no other node is reachable" } else { "other nodes are reachable again" };
+            tracing::warn!("{message}");
         }
     }
 
     pub fn is_ready(&self) -> bool {
-        self.phase.load(Ordering::Acquire) == READY && !self.alone.load(Ordering::Acquire)
+        self.phase.load(Ordering::Acquire) == READY && !self.isolated.load(Ordering::Acquire)
     }
 }
 
@@ -59,27 +60,29 @@ pub async fn ready(State(app): State<App>) -> Response {
     // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
     let is_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
     if app.ready.is_ready() && !is_full {
-        let doubt = app.ingest.senders.doubt(app.cluster.clock.monotonic()).map_or_else(String::new, doubted_clock);
-        return format!("Metrolith is ready.\n{}{doubt}", wrong_clock(&*app.cluster.clock)).into_response();
+        let doubt =
+            app.ingest.senders.skew(app.cluster.clock.monotonic()).map_or_else(String::new, sender_clock_warning);
+        return format!("Metrolith is ready.\n{}{doubt}", clock_warning(&*app.cluster.clock)).into_response();
     }
     let stopping = app.ready.phase.load(Ordering::Acquire) == STOPPING;
     let me = app.cluster.peers.me().map(|me| me.node);
-    let is_removed = me.is_some_and(|me| !app.cluster.views.current().has(me));
-    let lacks = match (is_removed, stopping) {
+    let is_removed = me.is_some_and(|me| !app.cluster.views.current().has_node(me));
+    let problem = match (is_removed, stopping) {
         (true, _) => Some("this node was removed from its cluster".to_owned()),
         (false, true) => None,
         (false, false) if is_full => Some("the disk of data_dir is full, and writes wait for free space".to_owned()),
-        (false, false) => app.cluster.lack().await,
+        (false, false) => app.cluster.quorum_loss().await,
     };
-    let said = lacks.map_or_else(|| "Service Unavailable\n".to_owned(), |why| format!("Service Unavailable: {why}\n"));
-    let mut response = (StatusCode::SERVICE_UNAVAILABLE, said).into_response();
+    let message =
+        problem.map_or_else(|| "Service Unavailable\n".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
+    let mut response = (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     let value = HeaderValue::from_static(if stopping { "true" } else { "false" });
     response.headers_mut().insert(STOPPING_HEADER, value);
     response
 }
 
 /// Returns a warning line if this machine's clock is off. The node stays ready, because it uses cluster time.
-fn wrong_clock(clock: &dyn Clock) -> String {
+fn clock_warning(clock: &dyn Clock) -> String {
     let off = clock.off_by(clock.machine_ms());
     if off.abs() <= CLOCK_TOLERANCE_MS {
         return String::new();
@@ -89,7 +92,7 @@ fn wrong_clock(clock: &dyn Clock) -> String {
 }
 
 /// Returns the clock warning for a single-node cluster, where sample timestamps are the only reference.
-fn doubted_clock(doubt: ClockDoubt) -> String {
+fn sender_clock_warning(doubt: SenderClockSkew) -> String {
     let (senders, seconds) = (doubt.senders, doubt.ahead_ms.abs() / 1000);
     let side = if doubt.ahead_ms > 0 { "ahead of" } else { "behind" };
     format!("The samples of all {senders} senders are {seconds} s {side} the clock of this machine: check it.\n")

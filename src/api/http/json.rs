@@ -8,7 +8,7 @@
 
 use std::io::Write;
 
-use super::body::{List, PIECE_BYTES, Pieces};
+use super::body::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use crate::model::buckets::{Bucket, buckets};
 use crate::model::number::{format_f, format_json};
 use crate::model::{Histogram, Labels};
@@ -18,14 +18,14 @@ use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 /// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
 pub struct QueryData {
     head: Option<&'static str>,
-    result: Written,
+    result: ResultEncoder,
     /// JSON that follows the result.
     tail: String,
 }
 
-enum Written {
+enum ResultEncoder {
     Scalar(String),
-    Vector(List<std::vec::IntoIter<InstantSample>>),
+    Vector(JsonList<std::vec::IntoIter<InstantSample>>),
     Matrix(Matrix),
 }
 
@@ -35,28 +35,30 @@ impl QueryData {
         let (head, result) = match value {
             QueryValue::Scalar(t, v) => {
                 // Scalars never use an exponent, unlike samples.
-                ("scalar", Written::Scalar(at(t, |out| drop(write!(out, "\"{}\"", format_f(v))))))
+                ("scalar", ResultEncoder::Scalar(at(t, |out| drop(write!(out, "\"{}\"", format_f(v))))))
             }
             QueryValue::String(t, text) => {
-                ("string", Written::Scalar(at(t, |out| push_string(out, &String::from_utf8_lossy(&text)))))
+                ("string", ResultEncoder::Scalar(at(t, |out| push_string(out, &String::from_utf8_lossy(&text)))))
             }
-            QueryValue::Vector(samples) => ("vector", Written::Vector(List::new(samples.into_iter(), push_instant))),
-            QueryValue::Matrix(series) => ("matrix", Written::Matrix(Matrix::new(series))),
+            QueryValue::Vector(samples) => {
+                ("vector", ResultEncoder::Vector(JsonList::new(samples.into_iter(), push_instant)))
+            }
+            QueryValue::Matrix(series) => ("matrix", ResultEncoder::Matrix(Matrix::new(series))),
         };
         let tail = stats.map_or_else(|| "}".to_owned(), |stats| format!(",\"stats\":{stats}}}"));
         Self { head: Some(head), result, tail }
     }
 }
 
-impl Pieces for QueryData {
+impl ChunkedBody for QueryData {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         if let Some(kind) = self.head.take() {
             let _ = write!(out, "{{\"resultType\":\"{kind}\",\"result\":");
         }
         let more = match &mut self.result {
-            Written::Scalar(text) => text.fill(out),
-            Written::Vector(list) => list.fill(out),
-            Written::Matrix(matrix) => matrix.fill(out),
+            ResultEncoder::Scalar(text) => text.fill(out),
+            ResultEncoder::Vector(list) => list.fill(out),
+            ResultEncoder::Matrix(matrix) => matrix.fill(out),
         };
         more || self.tail.fill(out)
     }
@@ -66,11 +68,11 @@ impl Pieces for QueryData {
 struct Matrix {
     rest: std::vec::IntoIter<RangeSeries>,
     begun: bool,
-    current: Option<Open>,
+    current: Option<SeriesEncoder>,
 }
 
 /// A partly written series.
-struct Open {
+struct SeriesEncoder {
     series: RangeSeries,
     floats: usize,
     histograms: usize,
@@ -82,9 +84,9 @@ impl Matrix {
     }
 }
 
-impl Pieces for Matrix {
+impl ChunkedBody for Matrix {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             if let Some(open) = &mut self.current {
                 if open.write(out) {
                     return true;
@@ -99,13 +101,13 @@ impl Pieces for Matrix {
             out.extend_from_slice(if self.begun { b",{\"metric\":" } else { b"[{\"metric\":" });
             self.begun = true;
             push_labels(out, &series.labels);
-            self.current = Some(Open { series, floats: 0, histograms: 0 });
+            self.current = Some(SeriesEncoder { series, floats: 0, histograms: 0 });
         }
         true
     }
 }
 
-impl Open {
+impl SeriesEncoder {
     /// Appends samples; returns `true` if the chunk fills up before the series ends.
     fn write(&mut self, out: &mut Vec<u8>) -> bool {
         let Self { series, floats, histograms } = self;
@@ -128,7 +130,7 @@ fn write_samples<T>(
     write: impl Fn(&mut Vec<u8>, &T),
 ) -> bool {
     while let Some(sample) = samples.get(*next) {
-        if out.len() >= PIECE_BYTES {
+        if out.len() >= BODY_CHUNK_BYTES {
             return true;
         }
         if *next == 0 {
@@ -251,9 +253,9 @@ mod tests {
     fn json(value: QueryValue) -> String {
         let (mut data, mut out, mut more) = (QueryData::new(value, None), Vec::new(), true);
         while more {
-            let mut piece = Vec::new();
-            more = data.fill(&mut piece);
-            out.extend(piece);
+            let mut chunk = Vec::new();
+            more = data.fill(&mut chunk);
+            out.extend(chunk);
         }
         String::from_utf8(out).unwrap()
     }
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_is_cut_between_samples_and_stays_whole() {
+    fn a_matrix_is_chunked_between_samples() {
         let series = |name: &str, n: i64| RangeSeries {
             labels: Labels::from_pairs([("a", name)]),
             floats: (0..n).map(|i| (i * 1000, i as f64)).collect(),
@@ -317,15 +319,15 @@ mod tests {
         };
         let value = QueryValue::Matrix(vec![series("x", 20_000), series("y", 1), series("z", 9_000)]);
         let mut data = QueryData::new(value.clone(), Some("{}".into()));
-        let (mut out, mut pieces, mut more) = (Vec::new(), 0, true);
+        let (mut out, mut chunks, mut more) = (Vec::new(), 0, true);
         while more {
-            let mut piece = Vec::new();
-            more = data.fill(&mut piece);
-            assert!(piece.len() < PIECE_BYTES + 64);
-            pieces += 1;
-            out.extend(piece);
+            let mut chunk = Vec::new();
+            more = data.fill(&mut chunk);
+            assert!(chunk.len() < BODY_CHUNK_BYTES + 64);
+            chunks += 1;
+            out.extend(chunk);
         }
-        assert!(pieces > 5);
+        assert!(chunks > 5);
         let read: serde_json::Value = serde_json::from_slice(&out).unwrap();
         let rows = read["result"].as_array().unwrap();
         let lengths: Vec<_> = rows.iter().map(|r| r["values"].as_array().unwrap().len()).collect();

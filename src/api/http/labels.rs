@@ -15,7 +15,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::App;
-use super::body::{List, PIECE_BYTES, Pieces};
+use super::body::{BODY_CHUNK_BYTES, ChunkedBody, JsonList};
 use super::json::push_labels;
 use super::params::Params;
 use super::paths;
@@ -24,7 +24,7 @@ use super::reply::{ApiError, ErrorType, enveloped, push_html_safe};
 use super::tenant::Tenant;
 use crate::model::labels::quote_bytes;
 use crate::model::{Labels, Matcher, MetadataRow, TenantId, TimeRange};
-use crate::query::{Active, Done, Job, Leaf, QueryKind};
+use crate::query::{ActiveQuery, JobOutput, Querier, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/series`.
 pub async fn series(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
@@ -34,8 +34,8 @@ pub async fn series(State(app): State<App>, Tenant(tenant): Tenant, params: Para
     }
     let (limit, range) = (params.limit()?, range(&params)?);
     let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
-    let found = app.queries.look_up(job(tenant, QueryKind::Series, &params), move |leaf, active| {
-        async move { leaf.series(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
+    let found = app.queries.look_up(job(tenant, QueryKind::Series, &params), move |querier, active| {
+        async move { querier.series(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     Ok(list(found, limit, |out, labels: Labels| push_labels(out, &labels)))
@@ -44,8 +44,8 @@ pub async fn series(State(app): State<App>, Tenant(tenant): Tenant, params: Para
 /// `GET|POST /api/v1/labels`.
 pub async fn names(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
-    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |leaf, active| {
-        async move { leaf.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
+    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
+        async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
 }
@@ -58,8 +58,8 @@ pub async fn values(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
-    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |leaf, active| {
-        async move { leaf.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
+    let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
+        async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
     });
     Ok(list(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
 }
@@ -87,9 +87,9 @@ impl<S: Send + Sync> FromRequestParts<S> for LabelName {
 }
 
 /// Describes a look-up as a job, with its selectors as the text.
-fn job(tenant: TenantId, kind: QueryKind, params: &Params) -> Job {
+fn job(tenant: TenantId, kind: QueryKind, params: &Params) -> QueryJob {
     let selectors: Vec<&str> = params.all("match[]").collect();
-    Job { tenant, kind, text: selectors.join(", "), times: None }
+    QueryJob { tenant, kind, text: selectors.join(", "), times: None }
 }
 
 /// One metadata entry in a response.
@@ -107,11 +107,11 @@ pub async fn metadata(State(app): State<App>, Tenant(tenant): Tenant, params: Pa
     let (limit, per_metric) = (limit.filter(|n| *n >= 0), per_metric.filter(|n| *n > 0));
     let metric = params.get("metric").map(str::to_owned);
     let text = metric.clone().unwrap_or_default();
-    let job = Job { tenant, kind: QueryKind::Metadata, text, times: None };
-    let rows = app.queries.look_up(job, move |leaf: &Leaf, active: &Active| {
-        async move { leaf.metadata(&active.job.tenant, metric.as_deref(), &active.budget).await }.boxed()
+    let job = QueryJob { tenant, kind: QueryKind::Metadata, text, times: None };
+    let rows = app.queries.look_up(job, move |querier: &Querier, active: &ActiveQuery| {
+        async move { querier.metadata(&active.job.tenant, metric.as_deref(), &active.budget).await }.boxed()
     });
-    let Done { value: mut rows, active } = rows.await.map_err(|e| ApiError::of(&e))?;
+    let JobOutput { value: mut rows, active } = rows.await.map_err(|e| ApiError::of(&e))?;
     let mut rows_of: HashMap<Arc<str>, i64> = HashMap::new();
     rows.retain(|row| {
         let full = limit.is_some_and(|limit| rows_of.len() as i64 >= limit);
@@ -120,23 +120,23 @@ pub async fn metadata(State(app): State<App>, Tenant(tenant): Tenant, params: Pa
         }
         let rows = rows_of.entry(Arc::clone(&row.metric)).or_default();
         *rows += 1;
-        per_metric.is_none_or(|most| *rows <= most)
+        per_metric.is_none_or(|max| *rows <= max)
     });
     rows.sort_by(|a, b| a.metric.cmp(&b.metric));
-    Ok(enveloped(ByMetric { rows: rows.into_iter(), last: None }, &[], &[], active))
+    Ok(enveloped(MetadataEncoder { rows: rows.into_iter(), last: None }, &[], &[], active))
 }
 
 /// Encodes metadata as an object of lists, row by row: the strings may be long, and are shared between requests.
-struct ByMetric {
+struct MetadataEncoder {
     /// Sorted by metric.
     rows: std::vec::IntoIter<MetadataRow>,
     /// The metric whose list is open.
     last: Option<Arc<str>>,
 }
 
-impl Pieces for ByMetric {
+impl ChunkedBody for MetadataEncoder {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             let Some(MetadataRow { metric, kind, help, unit }) = self.rows.next() else {
                 out.extend_from_slice(if self.last.is_some() { b"]}" } else { b"{}" });
                 return false;
@@ -175,11 +175,11 @@ fn range(params: &Params) -> Result<TimeRange, ApiError> {
     Ok(TimeRange::new(start.unwrap_or(all.start), end.unwrap_or(all.end)))
 }
 
-fn list<T: Send + 'static>(found: Done<BTreeSet<T>>, limit: usize, write: fn(&mut Vec<u8>, T)) -> Response {
+fn list<T: Send + 'static>(found: JobOutput<BTreeSet<T>>, limit: usize, write: fn(&mut Vec<u8>, T)) -> Response {
     let over = limit > 0 && found.value.len() > limit;
     let warnings = if over { vec![TRUNCATED.to_owned()] } else { Vec::new() };
     let items = found.value.into_iter().take(if over { limit } else { usize::MAX });
-    enveloped(List::new(items, write), &warnings, &[], found.active)
+    enveloped(JsonList::new(items, write), &warnings, &[], found.active)
 }
 
 fn push_text(out: &mut Vec<u8>, text: &str) {
@@ -219,7 +219,7 @@ mod tests {
     use crate::model::MetricType;
 
     #[test]
-    fn metadata_is_written_in_pieces_by_metric() {
+    fn metadata_is_chunked_and_grouped_by_metric() {
         let help: Arc<str> = "<".repeat(1000).into();
         let row = |n: usize, kind| MetadataRow {
             metric: format!("m{:03}", n / 2).into(),
@@ -230,12 +230,12 @@ mod tests {
         for rows in [0, 1, 2, 400] {
             let kinds = [MetricType::Gauge, MetricType::Counter];
             let all: Vec<_> = (0..rows).map(|n| row(n, kinds[n % 2])).collect();
-            let mut pieces = ByMetric { rows: all.into_iter(), last: None };
+            let mut pieces = MetadataEncoder { rows: all.into_iter(), last: None };
             let (mut written, mut more) = (Vec::new(), true);
             while more {
                 let mut piece = Vec::new();
                 more = pieces.fill(&mut piece);
-                assert!(piece.len() < PIECE_BYTES + 8 * help.len());
+                assert!(piece.len() < BODY_CHUNK_BYTES + 8 * help.len());
                 written.extend(piece);
             }
             let read: serde_json::Value = serde_json::from_slice(&written).unwrap();

@@ -67,13 +67,13 @@ use crate::query::Queries;
 use crate::telemetry;
 
 /// Maximum body size for the read and rule configuration APIs.
-const FORM_BYTES: usize = 4 << 20;
+const MAX_FORM_BYTES: usize = 4 << 20;
 
 /// Path prefixes of the read API.
-const READING: [&str; 3] = ["/api/v1", "/prometheus/api/v1", "/api/prom/api/v1"];
+const READ_API_PREFIXES: [&str; 3] = ["/api/v1", "/prometheus/api/v1", "/api/prom/api/v1"];
 
 /// State shared by all handlers.
-pub struct Shared {
+pub struct AppState {
     pub ingest: Arc<Ingest>,
     pub compactor: Arc<Compactor>,
     pub queries: Arc<Queries>,
@@ -83,14 +83,14 @@ pub struct Shared {
     pub rules: Rules,
     pub telemetry: telemetry::Metrics,
     pub ready: Arc<health::Readiness>,
-    pub about: About,
+    pub about: ProcessInfo,
     /// Whether the admin API is enabled.
     pub admin: bool,
 }
 
 /// Process details for `status/runtimeinfo`.
 #[derive(Debug, Clone, Default)]
-pub struct About {
+pub struct ProcessInfo {
     pub node_name: String,
     /// Working directory at start-up.
     pub directory: String,
@@ -98,10 +98,10 @@ pub struct About {
     pub started_ms: i64,
 }
 
-pub type App = Arc<Shared>;
+pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
-pub use front::Front;
+pub use front::StartupRouter;
 pub use health::Readiness;
 pub use ruler::Rules;
 pub use server::serve;
@@ -115,24 +115,24 @@ pub fn router(app: App) -> Router {
         .route("/api/prom/push", post(write::remote_write))
         .route("/prometheus/api/v1/write", post(write::remote_write))
         .layer(DefaultBodyLimit::disable())
-        .layer(from_fn(access::writes));
+        .layer(from_fn(access::require_write));
     let scraped = Router::new()
-        .route("/metrics", get(health::metrics).layer(from_fn(access::sees_all)))
+        .route("/metrics", get(health::metrics).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
         // Stronger compression costs more time than it saves on the network.
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
-        .layer(from_fn(access::reads));
+        .layer(from_fn(access::require_read));
     let reading = reading(&app);
     let reading = Router::new()
-        .nest(READING[0], reading.clone())
-        .nest(READING[1], reading.clone())
-        .nest(READING[2], reading)
-        .layer(from_fn(access::reads))
+        .nest(READ_API_PREFIXES[0], reading.clone())
+        .nest(READ_API_PREFIXES[1], reading.clone())
+        .nest(READ_API_PREFIXES[2], reading)
+        .layer(from_fn(access::require_read))
         .layer(from_fn(paths::check));
     let routes = Router::new()
         .nest("/api/v1/admin", if app.admin { for_operators() } else { Router::new().fallback(any(admin::disabled)) })
-        .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::administers)))
+        .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
         .merge(writing)
         .merge(configuring())
         .merge(scraped)
@@ -140,7 +140,7 @@ pub fn router(app: App) -> Router {
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))
         .route("/", get(health::index))
-        .route("/config", get(status::config_file).layer(from_fn(access::sees_all)))
+        .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/graph", get(graph::graph))
         // For an `external_url` that includes the API's `/prometheus` prefix.
         .route("/prometheus/graph", get(graph::graph))
@@ -148,7 +148,7 @@ pub fn router(app: App) -> Router {
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(reading)
         .with_state(app);
-    paths::found_by_any_spelling(routes, &READING)
+    paths::with_path_normalisation(routes, &READ_API_PREFIXES)
 }
 
 /// The rule configuration API, at Mimir's and Cortex's paths.
@@ -167,8 +167,8 @@ fn configuring() -> Router<App> {
         .route("/api/prom/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
         .route("/api/v1/backfills", get(backfills::list).post(backfills::begin))
         .route("/api/v1/backfills/{id}", delete(backfills::stop))
-        .layer(from_fn(access::reads_or_writes))
-        .layer(DefaultBodyLimit::max(FORM_BYTES))
+        .layer(from_fn(access::require_role_by_method))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
 }
 
 /// Prometheus' read API.
@@ -185,10 +185,10 @@ fn reading(app: &App) -> Router<App> {
         .route("/parse_query", get(query::parse).post(query::parse))
         .route("/openapi.yaml", get(openapi::openapi))
         .route("/features", get(status::features))
-        .route("/cluster", get(cluster::status).layer(from_fn(access::sees_all)))
+        .route("/cluster", get(cluster::status).layer(from_fn(access::require_all_tenants)))
         .route("/status/buildinfo", get(status::buildinfo))
-        .route("/status/config", get(status::config).layer(from_fn(access::sees_all)))
-        .route("/status/flags", get(status::flags).layer(from_fn(access::sees_all)))
+        .route("/status/config", get(status::config).layer(from_fn(access::require_all_tenants)))
+        .route("/status/flags", get(status::flags).layer(from_fn(access::require_all_tenants)))
         .route("/status/runtimeinfo", get(status::runtimeinfo))
         .route("/status/walreplay", get(status::walreplay))
         .route("/status/ha_tracker", get(status::ha_tracker))
@@ -214,7 +214,7 @@ fn reading(app: &App) -> Router<App> {
         // Responses that already have a `Content-Encoding` are not compressed again.
         .route("/read", post(read::read))
         .method_not_allowed_fallback(paths::method_not_allowed)
-        .layer(DefaultBodyLimit::max(FORM_BYTES))
+        .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .layer(CompressionLayer::new())
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
 }
@@ -231,5 +231,5 @@ fn for_operators() -> Router<App> {
         .route("/cluster/flush", post(cluster_flush::flush))
         .route("/active_queries", get(active::list_all))
         .route("/active_queries/{id}", delete(active::cancel_any))
-        .layer(from_fn(access::administers))
+        .layer(from_fn(access::require_admin))
 }

@@ -20,10 +20,10 @@ pub async fn openapi(params: Params) -> Result<Response, ApiError> {
             return Err(ApiError::parameter("openapi_version", problem));
         }
     };
-    Ok(([(header::CONTENT_TYPE, "application/yaml; charset=utf-8")], written_in(version)).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/yaml; charset=utf-8")], render(version)).into_response())
 }
 
-fn written_in(version: &str) -> String {
+fn render(version: &str) -> String {
     DOCUMENT.replacen("openapi: 3.1.0", &format!("openapi: {version}"), 1).replacen(
         "METROLITH_VERSION",
         env!("CARGO_PKG_VERSION"),
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     fn document() -> Value {
-        serde_saphyr::from_str(&written_in("3.1.0")).unwrap()
+        serde_saphyr::from_str(&render("3.1.0")).unwrap()
     }
 
     /// Path, method and description of every operation.
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_document_and_the_router_name_the_same() {
+    fn the_document_matches_the_router() {
         let document = document();
         let described: BTreeSet<_> = operations(&document).into_iter().map(|(p, m, _)| (p, m)).collect();
         let routes = routes();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_whole() {
+    fn operations_are_complete() {
         let document = document();
         let mut ids = BTreeSet::new();
         for (path, method, operation) in operations(&document) {
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn the_version_is_ours() {
-        let text = written_in("3.2.0");
+        let text = render("3.2.0");
         assert!(text.starts_with("openapi: 3.2.0\n") && !text.contains("METROLITH_VERSION"));
         assert_eq!(document()["info"]["version"], env!("CARGO_PKG_VERSION"));
     }

@@ -11,7 +11,7 @@ use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
 use axum::http::{Method, header};
 
-use super::form::{Form, MOST_PAIRS, MediaType, TooMany};
+use super::form::{Form, MAX_PAIRS, MediaType, TooManyPairs};
 use super::reply::{ApiError, ErrorType};
 use super::server::LongQuery;
 use super::times::{parse_duration, parse_time};
@@ -48,7 +48,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
                 .map_err(|e| ApiError::new(ErrorType::BadData, format!("read form: {e}")))?,
             false => Bytes::new(),
         };
-        let too_many = |TooMany| ApiError::new(ErrorType::BadData, format!("more than {MOST_PAIRS} parameters"));
+        let too_many = |TooManyPairs| ApiError::new(ErrorType::BadData, format!("more than {MAX_PAIRS} parameters"));
         let mut form = Form { problem: media.problem.map(str::to_owned), ..Form::default() };
         // Values of the body come first, as Go's net/http merges them.
         if plain {

@@ -21,8 +21,8 @@ const UNSAFE: &AsciiSet =
 
 /// Middleware for matched API routes: redirects non-canonical paths and rejects HEAD.
 pub async fn check(request: Request, next: Next) -> Response {
-    if let Some(answer) = elsewhere(request.method(), request.uri()) {
-        return answer;
+    if let Some(response) = reject_or_redirect(request.method(), request.uri()) {
+        return response;
     }
     match *request.method() {
         // axum would serve HEAD from the GET route; Prometheus does not.
@@ -32,17 +32,17 @@ pub async fn check(request: Request, next: Next) -> Response {
 }
 
 /// Adds a fallback that resolves non-canonical and percent-encoded paths.
-pub fn found_by_any_spelling(routes: Router, bases: &'static [&'static str]) -> Router {
+pub fn with_path_normalisation(routes: Router, bases: &'static [&'static str]) -> Router {
     let known = routes.clone().fallback(not_found);
     routes.fallback(move |request: Request| async move {
         let (method, uri) = (request.method(), request.uri());
-        if let Some(answer) = elsewhere(method, uri) {
-            return answer;
+        if let Some(response) = reject_or_redirect(method, uri) {
+            return response;
         }
         if bases.contains(&uri.path()) {
             return redirect(method, &format!("{}/", uri.path()), uri.query());
         }
-        match respelled(uri) {
+        match decode_unreserved(uri) {
             Some(uri) => {
                 let (mut parts, body) = request.into_parts();
                 parts.uri = uri;
@@ -64,7 +64,7 @@ pub async fn method_not_allowed() -> Response {
 }
 
 /// Returns 400 for a malformed path, or a redirect for a non-canonical one.
-fn elsewhere(method: &Method, uri: &Uri) -> Option<Response> {
+fn reject_or_redirect(method: &Method, uri: &Uri) -> Option<Response> {
     let path = uri.path();
     // Nearly every path is already canonical.
     let suspicious = path.contains("//") || path.contains("/.") || path.contains('%');
@@ -74,12 +74,12 @@ fn elsewhere(method: &Method, uri: &Uri) -> Option<Response> {
     if path.match_indices('%').any(|(at, _)| hex_pair(&path.as_bytes()[at + 1..]).is_none()) {
         return Some((StatusCode::BAD_REQUEST, "400 Bad Request").into_response());
     }
-    let short = shortest(path);
+    let short = clean_path(path);
     (short != path).then(|| redirect(method, &short, uri.query()))
 }
 
 /// A path without empty segments, `.` and `..`; a slash at the end stays (Go's `cleanPath`).
-fn shortest(path: &str) -> String {
+fn clean_path(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
         match segment {
@@ -115,7 +115,7 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Response {
 }
 
 /// Decodes percent-encoded letters, digits and underscores in the path; `None` if there are none.
-fn respelled(uri: &Uri) -> Option<Uri> {
+fn decode_unreserved(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
     let mut plain = String::with_capacity(path.len());
     let mut rest = path;
@@ -154,17 +154,17 @@ mod tests {
             ("//", "/"),
             ("/a/.", "/a"),
         ] {
-            assert_eq!(shortest(path), short);
+            assert_eq!(clean_path(path), short);
         }
         // Browsers treat a backslash as a slash.
-        let answer = redirect(&Method::GET, &shortest("//\\evil.example"), Some("a=1"));
-        assert_eq!(answer.headers()[header::LOCATION], "/%5Cevil.example?a=1");
+        let response = redirect(&Method::GET, &clean_path("//\\evil.example"), Some("a=1"));
+        assert_eq!(response.headers()[header::LOCATION], "/%5Cevil.example?a=1");
     }
 
     #[test]
     fn letters_may_be_escaped() {
         let uri = |text: &'static str| Uri::from_static(text);
-        assert_eq!(respelled(&uri("/api/v1/%71uer%79?a=%41")), Some(uri("/api/v1/query?a=%41")));
-        assert_eq!(respelled(&uri("/api/v1%2Fquery/%2e%2E")), None);
+        assert_eq!(decode_unreserved(&uri("/api/v1/%71uer%79?a=%41")), Some(uri("/api/v1/query?a=%41")));
+        assert_eq!(decode_unreserved(&uri("/api/v1%2Fquery/%2e%2E")), None);
     }
 }

@@ -13,7 +13,7 @@ use super::App;
 use super::json::QueryData;
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, enveloped, success};
-use super::stats::{self, StatsWanted};
+use super::stats::{self, StatsLevel};
 use super::tenant::Tenant;
 use super::times::parse_duration;
 use crate::error::{HasKind, Kind};
@@ -24,21 +24,21 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::{Answered, QueryError, QueryRequest};
+use crate::query::{QueryError, QueryOutput, QueryRequest};
 
 /// Maximum steps of a range query.
 const MAX_STEPS: i128 = 11_000;
 const NS_PER_MS: i128 = 1_000_000;
 
 /// Maximum length of a query that is parsed in the handler and not evaluated: the AST is far larger than the text.
-const SHOWN_BYTES: usize = 128 << 10;
+const MAX_PARSE_BYTES: usize = 128 << 10;
 
 /// Warning added when `limit` truncates a result.
 pub const TRUNCATED: &str = "results truncated due to limit";
 
 /// `GET|POST /api/v1/query`.
 pub async fn instant(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
-    let (limit, wanted) = (params.limit()?, StatsWanted::of(&params, app.queries.options().features));
+    let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let t = params.time("time")?.unwrap_or_else(|| app.queries.now_ms());
     let request = QueryRequest {
         sources: Vec::new(),
@@ -47,16 +47,16 @@ pub async fn instant(State(app): State<App>, Tenant(tenant): Tenant, params: Par
         times: Times::Instant(t),
         timeout: timeout(&params)?,
         lookback_ms: lookback(&params)?,
-        count_samples: wanted != StatsWanted::None,
+        count_samples: stats_level != StatsLevel::None,
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
     };
-    run(&app, request, &params, limit, wanted).await
+    run(&app, request, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/query_range`.
 pub async fn range(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
-    let (limit, wanted) = (params.limit()?, StatsWanted::of(&params, app.queries.options().features));
+    let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let (start, end) = (params.required_time("start")?, params.required_time("end")?);
     if end < start {
         return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
@@ -79,11 +79,11 @@ pub async fn range(State(app): State<App>, Tenant(tenant): Tenant, params: Param
         times: Times::Range(StepGrid { start, end, step: (step_ns / NS_PER_MS as i64).max(1) }),
         timeout: timeout(&params)?,
         lookback_ms: lookback(&params)?,
-        count_samples: wanted != StatsWanted::None,
+        count_samples: stats_level != StatsLevel::None,
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
     };
-    run(&app, request, &params, limit, wanted).await
+    run(&app, request, &params, limit, stats_level).await
 }
 
 /// `GET|POST /api/v1/format_query`.
@@ -99,14 +99,14 @@ pub async fn parse(State(app): State<App>, params: Params) -> Result<Response, A
 }
 
 fn parse_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
-    tree_of(app, params).map_err(|e| ApiError::parameter("query", e))
+    parse_ast(app, params).map_err(|e| ApiError::parameter("query", e))
 }
 
 /// Parses the `query` parameter for endpoints that do not evaluate it.
-pub fn tree_of(app: &App, params: &Params) -> Result<Ast, String> {
+pub fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
     let text = params.get("query").unwrap_or_default();
-    if text.len() > SHOWN_BYTES {
-        return Err(format!("a query of {} bytes is too long for this API (limit {SHOWN_BYTES})", text.len()));
+    if text.len() > MAX_PARSE_BYTES {
+        return Err(format!("a query of {} bytes is too long for this API (limit {MAX_PARSE_BYTES})", text.len()));
     }
     promql::parse(text, app.queries.parse_options()).map_err(|e| e.to_string())
 }
@@ -132,11 +132,11 @@ async fn run(
     request: QueryRequest,
     params: &Params,
     limit: usize,
-    wanted: StatsWanted,
+    stats_level: StatsLevel,
 ) -> Result<Response, ApiError> {
     let no_time = request.timeout == Some(Duration::ZERO);
     match app.queries.run(request).await {
-        Ok(answered) => Ok(answer(answered, limit, wanted, stats::warning(params))),
+        Ok(output) => Ok(respond(output, limit, stats_level, stats::warning(params))),
         // Prometheus checks the deadline before it starts evaluating.
         Err(QueryError::Eval(EvalError::TimedOut)) if no_time => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
@@ -145,8 +145,8 @@ async fn run(
     }
 }
 
-fn answer(answered: Answered, limit: usize, wanted: StatsWanted, warning: Option<String>) -> Response {
-    let Answered { mut result, active } = answered;
+fn respond(output: QueryOutput, limit: usize, stats_level: StatsLevel, warning: Option<String>) -> Response {
+    let QueryOutput { mut result, active } = output;
     let truncated = match &mut result.value {
         QueryValue::Vector(samples) => truncate(samples, limit),
         QueryValue::Matrix(series) => truncate(series, limit),
@@ -158,7 +158,7 @@ fn answer(answered: Answered, limit: usize, wanted: StatsWanted, warning: Option
     let text = &active.job.text;
     let warnings = result.annotations.render(Severity::Warning, text, API_LIMIT);
     let infos = result.annotations.render(Severity::Info, text, API_LIMIT);
-    let stats = (wanted != StatsWanted::None).then(|| stats::to_json(&active, &result.stats, wanted));
+    let stats = (stats_level != StatsLevel::None).then(|| stats::to_json(&active, &result.stats, stats_level));
     enveloped(QueryData::new(result.value, stats), &warnings, &infos, active)
 }
 
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_is_gone_is_our_fault() {
+    fn a_panic_is_an_internal_error() {
         assert_eq!(query_error(&EvalError::Panicked.into()).error_type, ErrorType::Internal);
     }
 }

@@ -22,13 +22,13 @@ use crate::promql::parser::PATTERN_BYTES;
 use crate::proto::prometheus::label_matcher::Type;
 use crate::proto::prometheus::read_request::ResponseType;
 use crate::proto::prometheus::{LabelMatcher, ReadRequest};
-use crate::query::{Done, Job, QueryKind, ReadQuery};
+use crate::query::{JobOutput, QueryJob, QueryKind, ReadQuery};
 
 /// Largest request after decompression.
-const REQUEST_BYTES: usize = 16 << 20;
+const MAX_REQUEST_BYTES: usize = 16 << 20;
 
 /// Maximum matchers per request: each may be a regex to compile.
-const MOST_MATCHERS: usize = 1000;
+const MAX_MATCHERS: usize = 1000;
 
 const SAMPLES_TYPE: HeaderValue = HeaderValue::from_static("application/x-protobuf");
 const CHUNKS_TYPE: HeaderValue =
@@ -37,36 +37,36 @@ const CHUNKS_TYPE: HeaderValue =
 /// `POST /api/v1/read`.
 pub async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: Bytes) -> Response {
     let (queries, form) = match decode(&body) {
-        Ok(asked) => asked,
-        Err(what) => return (StatusCode::BAD_REQUEST, what).into_response(),
+        Ok(decoded) => decoded,
+        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
     let selector = |q: &ReadQuery| {
         let matchers: Vec<String> = q.matchers.iter().map(Matcher::to_string).collect();
         format!("{{{}}}", matchers.join(","))
     };
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
-    let job = Job { tenant, kind: QueryKind::Read, text, times: None };
-    let answer = match form {
+    let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
+    let result = match form {
         ResponseType::Samples => samples(&app, job, queries).await,
         ResponseType::StreamedXorChunks => chunks(&app, job, queries).await,
     };
-    answer.unwrap_or_else(|e| read_error(&e))
+    result.unwrap_or_else(|e| read_error(&e))
 }
 
-async fn samples(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Response, Error> {
-    let Done { value: encoded, active } = app.queries.read_samples(job, queries).await?;
+async fn samples(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
+    let JobOutput { value: encoded, active } = app.queries.read_samples(job, queries).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
     let packed = snap::raw::Encoder::new().compress_vec(&encoded);
     let packed = packed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
     drop(encoded);
-    active.budget.settle(packed.capacity() as u64);
+    active.budget.set_held(packed.capacity() as u64);
     let mut response = Response::new(body_of(Bytes::from(packed), active));
     response.headers_mut().insert(header::CONTENT_TYPE, SAMPLES_TYPE);
     response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("snappy"));
     Ok(response)
 }
 
-async fn chunks(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Response, Error> {
+async fn chunks(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
     let mut frames = app.queries.read_chunks(job, queries);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
@@ -85,14 +85,14 @@ async fn chunks(app: &App, job: Job, queries: Vec<ReadQuery>) -> Result<Response
 /// Decodes a request into its queries and the negotiated response type.
 fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
     let declared = snap::raw::decompress_len(body).map_err(|e| format!("decompress request: {e}"))?;
-    if declared > REQUEST_BYTES {
-        return Err(format!("request declares {declared} bytes, at most {REQUEST_BYTES} are read"));
+    if declared > MAX_REQUEST_BYTES {
+        return Err(format!("request declares {declared} bytes, at most {MAX_REQUEST_BYTES} are read"));
     }
     let raw = snap::raw::Decoder::new().decompress_vec(body).map_err(|e| format!("decompress request: {e}"))?;
     let request = ReadRequest::decode(&raw[..]).map_err(|e| format!("decode request: {e}"))?;
     let matchers: usize = request.queries.iter().map(|q| q.matchers.len().max(1)).sum();
-    if matchers > MOST_MATCHERS {
-        return Err(format!("request has {matchers} matchers, at most {MOST_MATCHERS} are taken"));
+    if matchers > MAX_MATCHERS {
+        return Err(format!("request has {matchers} matchers, at most {MAX_MATCHERS} are taken"));
     }
     let accepted: Vec<_> = request.accepted_response_types.iter().map(|t| ResponseType::try_from(*t).ok()).collect();
     let form = match accepted.iter().flatten().next() {

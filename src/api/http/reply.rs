@@ -11,9 +11,9 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::body::{Pieces, body_of};
+use super::body::{ChunkedBody, body_of};
 use crate::error::{Error, HasKind, Kind};
-use crate::query::Active;
+use crate::query::ActiveQuery;
 
 /// Default `Retry-After` for 429 and 503 responses.
 const RETRY_AFTER_SECONDS: &str = "5";
@@ -144,10 +144,10 @@ pub fn no_data() -> Response {
 
 /// Wraps incrementally encoded `data` in the envelope. `query` stays active until the response is sent.
 pub fn enveloped(
-    data: impl Pieces,
+    data: impl ChunkedBody,
     warnings: &[String],
     infos: &[String],
-    query: impl Into<Option<Arc<Active>>>,
+    query: impl Into<Option<Arc<ActiveQuery>>>,
 ) -> Response {
     let mut tail = String::new();
     for (key, list) in [("warnings", warnings), ("infos", infos)] {
@@ -167,7 +167,7 @@ struct Envelope<P> {
     tail: String,
 }
 
-impl<P: Pieces> Pieces for Envelope<P> {
+impl<P: ChunkedBody> ChunkedBody for Envelope<P> {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         self.head.fill(out);
         self.data.fill(out) || self.tail.fill(out)
@@ -219,9 +219,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_has_its_warnings_behind_its_data() {
-        let answer = enveloped("[1]".to_owned(), &["w".into()], &[], None);
-        let body = axum::body::to_bytes(answer.into_body(), usize::MAX).await.unwrap();
+    async fn warnings_follow_the_data() {
+        let response = enveloped("[1]".to_owned(), &["w".into()], &[], None);
+        let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
         assert_eq!(&body[..], br#"{"status":"success","data":[1],"warnings":["w"]}"#);
     }
 }

@@ -19,31 +19,31 @@ use super::tenant::Tenant;
 use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::source::RuleFiles;
-use crate::alerting::state::{Refusal, RuleState};
-use crate::alerting::work::Tools;
+use crate::alerting::state::{CommandRejection, RuleState};
+use crate::alerting::work::RulerContext;
 use crate::alerting::{Definition, GroupKey, Origin};
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::rules::file::{FileOptions, Group, read_group};
-use crate::rules::written::WrittenGroup;
+use crate::rules::written::SerializedGroup;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ruler components used by the handlers.
 pub struct Rules {
-    pub tools: std::sync::Arc<Tools>,
+    pub tools: std::sync::Arc<RulerContext>,
     pub files: RuleFiles,
     pub backfills: Backfills,
 }
 
 /// Proposes a change. After a timeout the change may still be committed.
-async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::Answer, Refusal>, ApiError> {
+async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, ApiError> {
     let proposed = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.tools.client.propose(command)).await;
     let late = |_| {
-        let what = "no majority of the alerting group responded in time: the change may take effect later; retry it";
-        Err(Error::new(Kind::Unavailable, what))
+        let message = "no majority of the alerting group responded in time: the change may take effect later; retry it";
+        Err(Error::new(Kind::Unavailable, message))
     };
     proposed.unwrap_or_else(late).map_err(|e| ApiError::of(&e))
 }
@@ -55,8 +55,8 @@ fn yaml(data: &impl Serialize) -> Response {
     }
 }
 
-fn absent(what: &str) -> Response {
-    read_error(&Error::new(Kind::NotFound, what))
+fn not_found(message: &str) -> Response {
+    read_error(&Error::new(Kind::NotFound, message))
 }
 
 /// The groups of a tenant by namespace.
@@ -72,8 +72,9 @@ async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<Gro
 }
 
 fn shown(groups: &BTreeMap<String, Vec<Group>>) -> Response {
-    let written = groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(WrittenGroup::from).collect()));
-    yaml(&written.collect::<BTreeMap<&String, Vec<WrittenGroup<'_>>>>())
+    let written =
+        groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(SerializedGroup::from).collect()));
+    yaml(&written.collect::<BTreeMap<&String, Vec<SerializedGroup<'_>>>>())
 }
 
 /// Lists a tenant's groups. Returns an empty map if there are none, as Mimir does: Alloy treats 404 as a failure and
@@ -90,7 +91,7 @@ pub async fn namespace(
 ) -> Result<Response, ApiError> {
     let mut groups = groups(&app, &tenant).await?;
     groups.retain(|name, _| *name == namespace);
-    Ok(if groups.is_empty() { absent("no rule groups found") } else { shown(&groups) })
+    Ok(if groups.is_empty() { not_found("no rule groups found") } else { shown(&groups) })
 }
 
 pub async fn group(
@@ -100,7 +101,7 @@ pub async fn group(
 ) -> Result<Response, ApiError> {
     let groups = groups(&app, &tenant).await?;
     let group = groups.get(&namespace).and_then(|groups| groups.iter().find(|group| group.name == name));
-    Ok(group.map_or_else(|| absent("group does not exist"), |group| yaml(&WrittenGroup::from(group))))
+    Ok(group.map_or_else(|| not_found("group does not exist"), |group| yaml(&SerializedGroup::from(group))))
 }
 
 fn accepted() -> Response {
@@ -116,8 +117,8 @@ pub async fn set(
     body: String,
 ) -> Result<Response, ApiError> {
     let tools = &app.rules.tools;
-    let wrong = |why: String| ApiError::new(ErrorType::BadData, why.replace('\n', ", "));
-    let options = FileOptions { knows_mimir: true, parse: tools.parse, ..FileOptions::default() };
+    let wrong = |reason: String| ApiError::new(ErrorType::BadData, reason.replace('\n', ", "));
+    let options = FileOptions { allows_mimir_fields: true, parse: tools.parse, ..FileOptions::default() };
     let group = read_group(&body, options).map_err(wrong)?;
     if !group.source_tenants.is_empty() {
         return Err(wrong("source_tenants: only groups of the nodes' rule files may read other tenants".into()));
@@ -145,30 +146,30 @@ pub async fn set(
 /// Rejects a group that exceeds its tenant's limits.
 async fn check_limits(app: &App, key: &GroupKey, group: &Group) -> Result<(), ApiError> {
     let limits = app.ingest.config.limits_of(&key.tenant);
-    let refuse = |what: &str, setting: &str, most: u64, count: u64| {
-        let why = format!("per-user {what} limit (limit: {most} actual: {count}) exceeded: limits.{setting}");
-        Err(ApiError::new(ErrorType::BadData, why))
+    let refuse = |resource: &str, setting: &str, max: u64, count: u64| {
+        let reason = format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}");
+        Err(ApiError::new(ErrorType::BadData, reason))
     };
-    let (most, rules) = (limits.ruler_max_rules_per_rule_group, group.rules.len() as u64);
-    if most > 0 && rules > most {
-        return refuse("rules per rule group", "ruler_max_rules_per_rule_group", most, rules);
+    let (max, rules) = (limits.ruler_max_rules_per_rule_group, group.rules.len() as u64);
+    if max > 0 && rules > max {
+        return refuse("rules per rule group", "ruler_max_rules_per_rule_group", max, rules);
     }
-    let most = limits.ruler_max_rule_groups_per_tenant;
-    if most == 0 {
+    let max = limits.ruler_max_rule_groups_per_tenant;
+    if max == 0 {
         return Ok(());
     }
     let groups = groups(app, &key.tenant).await?;
-    let is_there = groups.get(&key.namespace).is_some_and(|groups| groups.iter().any(|group| group.name == key.name));
+    let exists = groups.get(&key.namespace).is_some_and(|groups| groups.iter().any(|group| group.name == key.name));
     let count = groups.values().map(Vec::len).sum::<usize>() as u64 + 1;
-    match is_there || count <= most {
+    match exists || count <= max {
         true => Ok(()),
-        false => refuse("rule groups", "ruler_max_rule_groups_per_tenant", most, count),
+        false => refuse("rule groups", "ruler_max_rule_groups_per_tenant", max, count),
     }
 }
 
 async fn remove(app: &App, command: DeleteGroups, none: &str) -> Result<Response, ApiError> {
     match propose(app, &command).await?.map_err(|refusal| ApiError::new(ErrorType::BadData, refusal.to_string()))? {
-        0 => Ok(absent(none)),
+        0 => Ok(not_found(none)),
         _ => Ok(accepted()),
     }
 }

@@ -18,7 +18,7 @@ use super::reply::{ApiError, ErrorType, success};
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
 use crate::alerting::definition::labels_of;
-use crate::alerting::notify::shown_time;
+use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::{RuleGroup, RuleState};
 use crate::model::labels::Quoted;
 use crate::model::{Labels, Matcher};
@@ -32,7 +32,7 @@ use crate::rules::file::RuleKind;
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// The rule filter of a request.
-struct Filter<'a> {
+struct RuleFilter<'a> {
     kind: String,
     names: Vec<&'a str>,
     groups: Vec<&'a str>,
@@ -41,7 +41,7 @@ struct Filter<'a> {
     excludes_alerts: bool,
 }
 
-impl<'a> Filter<'a> {
+impl<'a> RuleFilter<'a> {
     fn of(params: &'a Params) -> Result<Self, ApiError> {
         let kind = params.get("type").unwrap_or_default().to_lowercase();
         if !matches!(kind.as_str(), "" | "alert" | "record") {
@@ -61,12 +61,12 @@ impl<'a> Filter<'a> {
         Ok(Self { kind, names, groups, files, selectors, excludes_alerts: is_true })
     }
 
-    fn takes_group(&self, key: &GroupKey) -> bool {
+    fn includes_group(&self, key: &GroupKey) -> bool {
         let is_in = |list: &[&str], text: &str| list.is_empty() || list.contains(&text);
         is_in(&self.groups, &key.name) && is_in(&self.files, &key.namespace)
     }
 
-    fn takes(&self, name: &str, is_alert: bool, labels: &BTreeMap<String, String>) -> bool {
+    fn includes_rule(&self, name: &str, is_alert: bool, labels: &BTreeMap<String, String>) -> bool {
         let kind = match self.kind.as_str() {
             "alert" => is_alert,
             "record" => !is_alert,
@@ -82,11 +82,11 @@ impl<'a> Filter<'a> {
 /// `GET /api/v1/rules`.
 pub async fn rules(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     params.well_formed()?;
-    let (filter, page) = (Filter::of(&params)?, Page::of(&params)?);
-    app.rules.tools.client.known().await.map_err(|e| ApiError::of(&e))?;
+    let (filter, page) = (RuleFilter::of(&params)?, Pagination::of(&params)?);
+    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let mut all: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.tools.client.state.read();
-        let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant && filter.takes_group(key));
+        let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant && filter.includes_group(key));
         of_tenant.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     all.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
@@ -109,7 +109,7 @@ pub async fn rules(State(app): State<App>, Tenant(tenant): Tenant, params: Param
 }
 
 /// Pagination parameters of a request.
-struct Page {
+struct Pagination {
     limit: Option<usize>,
     token: Option<String>,
 }
@@ -118,7 +118,7 @@ fn token(key: &GroupKey) -> String {
     format!("{:032x}", xxh3_128(format!("{};{}", key.namespace, key.name).as_bytes()))
 }
 
-impl Page {
+impl Pagination {
     fn of(params: &Params) -> Result<Self, ApiError> {
         let (limit, token) = (params.get("group_limit"), params.get("group_next_token"));
         let wrong = |problem: String| Err(ApiError::parameter("group_limit", problem));
@@ -153,7 +153,7 @@ fn seconds(us: u64) -> f64 {
 }
 
 fn evaluated(at: Option<i64>) -> String {
-    at.map_or_else(|| NEVER.to_owned(), shown_time)
+    at.map_or_else(|| NEVER.to_owned(), format_timestamp)
 }
 
 fn describe_group(key: &GroupKey, group: &RuleGroup, rules: Vec<Value>) -> Value {
@@ -163,7 +163,7 @@ fn describe_group(key: &GroupKey, group: &RuleGroup, rules: Vec<Value>) -> Value
         "rules": rules,
         "interval": group.definition.interval_ms as f64 / 1e3,
         "limit": group.definition.group.limit,
-        "evaluationTime": seconds(group.rules.iter().map(|rule| rule.took_us).sum()),
+        "evaluationTime": seconds(group.rules.iter().map(|rule| rule.duration_us).sum()),
         "lastEvaluation": evaluated(group.position.map(|position| position.slot)),
     })
 }
@@ -172,16 +172,16 @@ async fn describe_rules(
     app: &App,
     key: &GroupKey,
     group: &RuleGroup,
-    filter: &Filter<'_>,
+    filter: &RuleFilter<'_>,
 ) -> Result<Vec<Value>, ApiError> {
     let definition = &group.definition.group;
-    let compiled = CompiledRule::of(definition, app.rules.tools.parse);
-    let compiled = compiled.map_err(|why| ApiError::new(ErrorType::Internal, why))?;
+    let compiled = CompiledRule::compile_group(definition, app.rules.tools.parse);
+    let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
     let mut rules = Vec::new();
     for (number, (rule, state)) in definition.rules.iter().zip(&group.rules).enumerate() {
         let labels = labels_of(definition, rule);
         let is_alert = matches!(rule.kind, RuleKind::Alert(_));
-        if !filter.takes(rule.name(), is_alert, &labels) {
+        if !filter.includes_rule(rule.name(), is_alert, &labels) {
             continue;
         }
         let mut shown = Map::new();
@@ -213,7 +213,7 @@ async fn describe_rules(
         if let Some(error) = &state.error {
             shown.insert("lastError".into(), error.clone().into());
         }
-        shown.insert("evaluationTime".into(), seconds(state.took_us).into());
+        shown.insert("evaluationTime".into(), seconds(state.duration_us).into());
         shown.insert("lastEvaluation".into(), evaluated(state.evaluated_at).into());
         shown.insert("type".into(), if is_alert { "alerting" } else { "recording" }.into());
         rules.push(Value::Object(shown));
@@ -245,11 +245,11 @@ async fn describe_alerts(
         one.insert("labels".into(), json!(texts(labels)));
         one.insert("annotations".into(), json!(annotations));
         one.insert("state".into(), alert.times.state().as_str().into());
-        one.insert("activeAt".into(), shown_time(alert.times.active_at).into());
+        one.insert("activeAt".into(), format_timestamp(alert.times.active_at).into());
         if let Some(since) = alert.times.kept_since {
-            one.insert("keepFiringSince".into(), shown_time(since).into());
+            one.insert("keepFiringSince".into(), format_timestamp(since).into());
         }
-        one.insert("value".into(), shown_value(&alert.value).into());
+        one.insert("value".into(), format_value(&alert.value).into());
         shown.push(Value::Object(one));
     }
     Ok(shown)
@@ -260,7 +260,7 @@ fn texts(labels: &Labels) -> BTreeMap<&str, &str> {
 }
 
 /// Formats a value like Go: in exponent notation, with the fewest digits that round-trip.
-fn shown_value(value: &Sample) -> String {
+fn format_value(value: &Sample) -> String {
     let v = match value {
         Sample::Float(v) => *v,
         Sample::Histogram(h) => return histogram::text(h),
@@ -279,7 +279,7 @@ fn shown_value(value: &Sample) -> String {
 
 /// `GET /api/v1/alerts`: pending and firing alerts.
 pub async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    app.rules.tools.client.known().await.map_err(|e| ApiError::of(&e))?;
+    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.tools.client.state.read();
         let with_alerts = |(key, group): &(&GroupKey, &Arc<RuleGroup>)| {
@@ -289,8 +289,8 @@ pub async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Re
     };
     let mut all = Vec::new();
     for (key, group) in groups {
-        let compiled = CompiledRule::of(&group.definition.group, app.rules.tools.parse);
-        let compiled = compiled.map_err(|why| ApiError::new(ErrorType::Internal, why))?;
+        let compiled = CompiledRule::compile_group(&group.definition.group, app.rules.tools.parse);
+        let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
         for both in compiled.iter().zip(&group.rules).filter(|(rule, _)| rule.alert.is_some()) {
             all.extend(describe_alerts(&app, &key, &group, both).await?);
         }
@@ -311,7 +311,7 @@ mod tests {
 
     #[test]
     fn values_of_alerts_have_an_exponent() {
-        let shown = [1.0, 0.25, 123456.0, -1e-9, 0.0, f64::INFINITY].map(|v| shown_value(&Sample::Float(v)));
+        let shown = [1.0, 0.25, 123456.0, -1e-9, 0.0, f64::INFINITY].map(|v| format_value(&Sample::Float(v)));
         assert_eq!(shown, ["1e+00", "2.5e-01", "1.23456e+05", "-1e-09", "0e+00", "+Inf"]);
     }
 }

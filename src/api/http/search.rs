@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use serde::Serialize;
 
 use super::App;
-use super::body::{PIECE_BYTES, Pieces, body_of};
+use super::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, push_html_safe};
 use super::tenant::Tenant;
@@ -23,25 +23,25 @@ use crate::error::Error;
 use crate::model::labels::Quoted;
 use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
 use crate::query::search::{Algorithm, Hit, Order, Search};
-use crate::query::{Active, Job, Leaf, QueryKind};
+use crate::query::{ActiveQuery, Querier, QueryJob, QueryKind};
 
-const MOST_TERMS: usize = 32;
+const MAX_TERMS: usize = 32;
 /// Maximum term length; scoring time is quadratic in it.
-const TERM_BYTES: usize = 1024;
+const MAX_TERM_BYTES: usize = 1024;
 /// Default for `limit` and `batch_size`.
-const RESULTS: usize = 100;
-const MOST_RESULTS: usize = 10_000;
+const DEFAULT_RESULTS: usize = 100;
+const MAX_RESULTS: usize = 10_000;
 /// How far back a search looks by default.
-const BACK_MS: i64 = 3_600_000;
+const DEFAULT_RANGE_MS: i64 = 3_600_000;
 
 #[derive(Debug, Clone)]
-enum Place {
+enum SearchTarget {
     Names,
     Values(String),
 }
 
 /// A validated search request.
-struct Wanted {
+struct SearchRequest {
     search: Search,
     selectors: Vec<Vec<Matcher>>,
     range: TimeRange,
@@ -55,70 +55,75 @@ struct Wanted {
 /// `GET|POST /api/v1/search/metric_names`.
 pub async fn metric_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     let metadata = flag(&params, "include_metadata", false)?;
-    answer(&app, tenant, &params, "metric_names", Place::Values(METRIC_NAME.to_owned()), metadata).await
+    respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), metadata).await
 }
 
 /// `GET|POST /api/v1/search/label_names`.
 pub async fn label_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
-    answer(&app, tenant, &params, "label_names", Place::Names, false).await
+    respond(&app, tenant, &params, "label_names", SearchTarget::Names, false).await
 }
 
 /// `GET|POST /api/v1/search/label_values`.
 pub async fn label_values(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     let label = params.get("label").ok_or_else(|| bad("missing required parameter \"label\""))?;
-    answer(&app, tenant, &params, "label_values", Place::Values(label.to_owned()), false).await
+    respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), false).await
 }
 
-async fn answer(
+async fn respond(
     app: &App,
     Tenant(tenant): Tenant,
     params: &Params,
-    what: &str,
-    place: Place,
+    endpoint: &str,
+    target: SearchTarget,
     metadata: bool,
 ) -> Result<Response, ApiError> {
-    let wanted = wanted(params, what, app.queries.now_ms(), metadata)?;
-    let (batch, scores) = (wanted.batch, wanted.scores);
+    let search_request = search_request(params, endpoint, app.queries.now_ms(), metadata)?;
+    let (batch, scores) = (search_request.batch, search_request.scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
-    let job = Job { tenant, kind: QueryKind::Labels, text, times: None };
-    let found = app.queries.look_up(job, move |leaf, active| find(leaf, active, wanted, place));
+    let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
+    let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    let Found { hits, more, metadata } = found.value;
-    let lines = Lines { rest: hits.into_iter(), metadata, scores, batch, more, begun: false };
+    let SearchResults { hits, more, metadata } = found.value;
+    let lines = SearchEncoder { rest: hits.into_iter(), metadata, scores, batch, more, begun: false };
     let mut response = Response::new(body_of(lines, found.active));
     let content_type = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(response)
 }
 
-struct Found {
+struct SearchResults {
     hits: Vec<Hit>,
     more: bool,
     metadata: HashMap<String, MetadataRow>,
 }
 
-fn find<'a>(leaf: &'a Leaf, active: &'a Active, wanted: Wanted, place: Place) -> BoxFuture<'a, Result<Found, Error>> {
+fn find<'a>(
+    querier: &'a Querier,
+    active: &'a ActiveQuery,
+    search_request: SearchRequest,
+    target: SearchTarget,
+) -> BoxFuture<'a, Result<SearchResults, Error>> {
     async move {
         let (tenant, budget) = (&active.job.tenant, &active.budget);
-        let Wanted { search, selectors, range, order, limit, .. } = wanted;
-        let names = match place {
-            Place::Names => leaf.label_names(tenant, &selectors, range, budget).await?,
-            Place::Values(label) => leaf.label_values(tenant, &label, &selectors, range, budget).await?,
+        let SearchRequest { search, selectors, range, order, limit, .. } = search_request;
+        let names = match target {
+            SearchTarget::Names => querier.label_names(tenant, &selectors, range, budget).await?,
+            SearchTarget::Values(label) => querier.label_values(tenant, &label, &selectors, range, budget).await?,
         };
         let (hits, more) = search.pick(names, order, limit, budget)?;
         let mut metadata = HashMap::new();
-        if wanted.metadata {
-            for row in leaf.metadata(tenant, None, budget).await? {
+        if search_request.metadata {
+            for row in querier.metadata(tenant, None, budget).await? {
                 metadata.entry(row.metric.to_string()).or_insert(row);
             }
         }
-        Ok(Found { hits, more, metadata })
+        Ok(SearchResults { hits, more, metadata })
     }
     .boxed()
 }
 
 /// Incremental NDJSON encoder for the results.
-struct Lines {
+struct SearchEncoder {
     rest: std::vec::IntoIter<Hit>,
     metadata: HashMap<String, MetadataRow>,
     scores: bool,
@@ -128,7 +133,7 @@ struct Lines {
 }
 
 #[derive(Serialize)]
-struct Record<'a> {
+struct SearchRecord<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     score: Option<f64>,
@@ -140,9 +145,9 @@ struct Record<'a> {
     unit: Option<&'a str>,
 }
 
-impl Pieces for Lines {
+impl ChunkedBody for SearchEncoder {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             let hits: Vec<Hit> = self.rest.by_ref().take(self.batch).collect();
             if hits.is_empty() && self.begun {
                 let trailer = format!("{{\"status\":\"success\",\"has_more\":{}}}\n", self.more);
@@ -150,7 +155,7 @@ impl Pieces for Lines {
                 return false;
             }
             self.begun = true;
-            let records: Vec<Record<'_>> = hits.iter().map(|hit| self.record(hit)).collect();
+            let records: Vec<SearchRecord<'_>> = hits.iter().map(|hit| self.record(hit)).collect();
             out.extend_from_slice(b"{\"results\":");
             // Writing strings and finite numbers to a Vec cannot fail.
             let _ = push_html_safe(out, &records);
@@ -160,11 +165,11 @@ impl Pieces for Lines {
     }
 }
 
-impl Lines {
-    fn record<'a>(&'a self, hit: &'a Hit) -> Record<'a> {
+impl SearchEncoder {
+    fn record<'a>(&'a self, hit: &'a Hit) -> SearchRecord<'a> {
         let about = self.metadata.get(&hit.name);
         let text = |of: fn(&MetadataRow) -> &str| about.map(of).filter(|text| !text.is_empty());
-        Record {
+        SearchRecord {
             name: &hit.name,
             score: self.scores.then_some(hit.score),
             kind: about.map(|row| row.kind.as_str()),
@@ -174,19 +179,19 @@ impl Lines {
     }
 }
 
-fn wanted(params: &Params, what: &str, now: i64, metadata: bool) -> Result<Wanted, ApiError> {
+fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> Result<SearchRequest, ApiError> {
     let time = |name: &str, default: i64| match params.get(name) {
         None => Ok(default),
         Some(text) => parse_time(text).map_err(|e| bad(format!("invalid time value for '{name}': {e}"))),
     };
-    let range = TimeRange::new(time("start", now - BACK_MS)?, time("end", now)?);
+    let range = TimeRange::new(time("start", now - DEFAULT_RANGE_MS)?, time("end", now)?);
     let selectors = params.selectors().map_err(bad)?;
     let terms: Vec<String> = params.all("search[]").map(str::to_owned).collect();
-    if terms.len() > MOST_TERMS {
-        return Err(bad(format!("too many search[] parameters: {} (maximum {MOST_TERMS})", terms.len())));
+    if terms.len() > MAX_TERMS {
+        return Err(bad(format!("too many search[] parameters: {} (maximum {MAX_TERMS})", terms.len())));
     }
-    if let Some(long) = terms.iter().find(|term| term.len() > TERM_BYTES) {
-        return Err(bad(format!("search[] of {} bytes is too long (maximum {TERM_BYTES})", long.len())));
+    if let Some(long) = terms.iter().find(|term| term.len() > MAX_TERM_BYTES) {
+        return Err(bad(format!("search[] of {} bytes is too long (maximum {MAX_TERM_BYTES})", long.len())));
     }
     let threshold = match params.get("fuzz_threshold") {
         None => 0,
@@ -206,16 +211,16 @@ fn wanted(params: &Params, what: &str, now: i64, metadata: bool) -> Result<Wante
     };
     let case_sensitive = flag(params, "case_sensitive", true)?;
     let scores = flag(params, "include_score", false)?;
-    let order = order(params, what, terms.is_empty())?;
+    let order = order(params, endpoint, terms.is_empty())?;
     let limit = count(params, "limit")?;
-    if limit > MOST_RESULTS {
-        return Err(bad(format!("limit {limit} exceeds the maximum of {MOST_RESULTS}")));
+    if limit > MAX_RESULTS {
+        return Err(bad(format!("limit {limit} exceeds the maximum of {MAX_RESULTS}")));
     }
     let search = Search { terms, algorithm, threshold: f64::from(threshold) / 100.0, case_sensitive };
-    Ok(Wanted { search, selectors, range, order, limit, batch: count(params, "batch_size")?, scores, metadata })
+    Ok(SearchRequest { search, selectors, range, order, limit, batch: count(params, "batch_size")?, scores, metadata })
 }
 
-fn order(params: &Params, what: &str, no_terms: bool) -> Result<Order, ApiError> {
+fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiError> {
     let (by, direction) = (params.get("sort_by"), params.get("sort_dir"));
     match (by, direction) {
         (None, Some(_)) => return Err(bad("sort_dir is only valid when sort_by is set")),
@@ -231,16 +236,16 @@ fn order(params: &Params, what: &str, no_terms: bool) -> Result<Order, ApiError>
         Some("alpha") if direction == Some("dsc") => Ok(Order::Descending),
         None | Some("alpha") => Ok(Order::Ascending),
         Some(other) => {
-            Err(bad(format!("invalid sort_by {} for {what}: must be \"alpha\" or \"score\"", Quoted(other))))
+            Err(bad(format!("invalid sort_by {} for {endpoint}: must be \"alpha\" or \"score\"", Quoted(other))))
         }
     }
 }
 
 /// Parses a result count; absent or 0 selects the default.
 fn count(params: &Params, name: &str) -> Result<usize, ApiError> {
-    let Some(text) = params.get(name) else { return Ok(RESULTS) };
+    let Some(text) = params.get(name) else { return Ok(DEFAULT_RESULTS) };
     let wrong = |_| bad(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
-    text.parse().map_err(wrong).map(|n: usize| if n == 0 { RESULTS } else { n })
+    text.parse().map_err(wrong).map(|n: usize| if n == 0 { DEFAULT_RESULTS } else { n })
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
@@ -253,6 +258,6 @@ fn flag(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
     }
 }
 
-fn bad(what: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorType::BadData, what)
+fn bad(message: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorType::BadData, message)
 }

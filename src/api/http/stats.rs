@@ -12,10 +12,10 @@ use crate::config::{Feature, Features};
 use crate::model::StepGrid;
 use crate::model::labels::Quoted;
 use crate::promql::exec::result::QueryStats;
-use crate::query::Active;
+use crate::query::ActiveQuery;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StatsWanted {
+pub enum StatsLevel {
     None,
     /// Totals for the whole query.
     Total,
@@ -23,7 +23,7 @@ pub enum StatsWanted {
     All,
 }
 
-impl StatsWanted {
+impl StatsLevel {
     /// The requested level, limited by the enabled features.
     pub fn of(params: &Params, features: Features) -> Self {
         match params.get("stats") {
@@ -41,15 +41,15 @@ pub fn warning(params: &Params) -> Option<String> {
     Some(format!("value {} for parameter \"stats\" {deprecated}, use \"true\" or \"all\"", Quoted(value)))
 }
 
-pub fn to_json(active: &Active, stats: &QueryStats, wanted: StatsWanted) -> String {
-    let (spent, fetched) = (*active.spent.lock(), active.fetched.totals());
-    let evaluation = spent.prepare + spent.evaluate;
+pub fn to_json(active: &ActiveQuery, stats: &QueryStats, level: StatsLevel) -> String {
+    let (cost, fetched) = (*active.cost.lock(), active.fetched.totals());
+    let evaluation = cost.prepare + cost.evaluate;
     let mut samples = serde_json::Map::new();
     let mut put = |name: &str, value: Value| drop(samples.insert(name.to_owned(), value));
     if let Some(counts) = &stats.counts {
         let total = |steps: &[u64]| json!(steps.iter().sum::<u64>());
         for (name, steps) in [("totalQueryableSamples", &counts.queryable), ("samplesRead", &counts.read)] {
-            if wanted == StatsWanted::All {
+            if level == StatsLevel::All {
                 put(&format!("{name}PerStep"), per_step(counts.grid, steps));
             }
             put(name, total(steps));
@@ -60,22 +60,22 @@ pub fn to_json(active: &Active, stats: &QueryStats, wanted: StatsWanted) -> Stri
         "timings": {
             "evalTotalTime": evaluation.as_secs_f64(),
             "resultSortTime": 0,
-            "queryPreparationTime": spent.prepare.as_secs_f64(),
-            "innerEvalTime": spent.evaluate.as_secs_f64(),
-            "execQueueTime": spent.queue.as_secs_f64(),
-            "execTotalTime": (spent.queue + evaluation).as_secs_f64(),
+            "queryPreparationTime": cost.prepare.as_secs_f64(),
+            "innerEvalTime": cost.evaluate.as_secs_f64(),
+            "execQueueTime": cost.queue.as_secs_f64(),
+            "execTotalTime": (cost.queue + evaluation).as_secs_f64(),
         },
         "samples": samples,
         "storage": {
-            "seriesRead": spent.series,
-            "samplesRead": spent.samples,
-            "cachedSteps": spent.cached_steps,
+            "seriesRead": cost.series,
+            "samplesRead": cost.samples,
+            "cachedSteps": cost.cached_steps,
             "bucketBytes": fetched.bytes,
             "bucketRequests": fetched.requests,
             "cacheHits": fetched.cache_hits,
             "cacheMisses": fetched.cache_misses,
             "peakBytes": active.peak_bytes(),
-            "cpuTime": spent.cpu.map(|cpu| cpu.as_secs_f64()),
+            "cpuTime": cost.cpu.map(|cpu| cpu.as_secs_f64()),
         },
     })
     .to_string()

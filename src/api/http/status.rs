@@ -19,13 +19,13 @@ use super::reply::{ApiError, ErrorType, enveloped, success};
 use super::tenant::Tenant;
 use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
-use crate::query::statistics::Ranked;
-use crate::query::{Done, Job, QueryKind};
+use crate::query::statistics::NamedCount;
+use crate::query::{JobOutput, QueryJob, QueryKind};
 use crate::store::catalog::snapshot::Block;
 
 /// Default number of entries per list in `status/tsdb`.
-const TOP: usize = 10;
-const MOST_TOP: usize = 10_000;
+const DEFAULT_LIMIT: usize = 10;
+const MAX_LIMIT: usize = 10_000;
 
 /// The Prometheus version whose API is implemented. Clients choose their requests by it: Grafana, for example, sends
 /// selectors with label value requests only from 2.24 on.
@@ -67,7 +67,7 @@ pub async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Resul
             "cluster": cluster,
             "replica": one.replica,
             "electedAt": time(one.since_ms),
-            "lastHeardAt": time(one.heard_ms),
+            "lastHeardAt": time(one.seen_ms),
         })
     });
     Ok(success(&clusters.collect::<Vec<Value>>()))
@@ -157,13 +157,13 @@ pub async fn features(State(app): State<App>) -> Response {
 /// `GET /api/v1/status/tsdb`.
 pub async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     let top = top(&params)?;
-    let job = Job { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
-    let found = app.queries.look_up(job, move |leaf, active| {
-        async move { leaf.statistics(&active.job.tenant, top, &active.budget).await }.boxed()
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
+    let found = app.queries.look_up(job, move |querier, active| {
+        async move { querier.statistics(&active.job.tenant, top, &active.budget).await }.boxed()
     });
-    let Done { value: found, .. } = found.await.map_err(|e| ApiError::of(&e))?;
+    let JobOutput { value: found, .. } = found.await.map_err(|e| ApiError::of(&e))?;
     let ranked =
-        |list: &[Ranked]| list.iter().map(|(name, n)| json!({"name": name, "value": n})).collect::<Vec<Value>>();
+        |list: &[NamedCount]| list.iter().map(|(name, n)| json!({"name": name, "value": n})).collect::<Vec<Value>>();
     // Prometheus' bounds of a head without samples.
     let (min, max) = found.range.map_or((i64::MAX, i64::MIN), |r| (r.start, r.end));
     Ok(success(&json!({
@@ -182,10 +182,10 @@ pub async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params: Params
 }
 
 fn top(params: &Params) -> Result<usize, ApiError> {
-    let bad = |what: String| ApiError::new(ErrorType::BadData, what);
+    let bad = |message: String| ApiError::new(ErrorType::BadData, message);
     match params.get("limit").map(str::parse::<usize>) {
-        None => Ok(TOP),
-        Some(Ok(n)) if n > MOST_TOP => Err(bad(format!("limit must not exceed {MOST_TOP}"))),
+        None => Ok(DEFAULT_LIMIT),
+        Some(Ok(n)) if n > MAX_LIMIT => Err(bad(format!("limit must not exceed {MAX_LIMIT}"))),
         Some(Ok(n)) if n > 0 => Ok(n),
         Some(_) => Err(bad("limit must be a positive number".to_owned())),
     }
@@ -193,8 +193,9 @@ fn top(params: &Params) -> Result<usize, ApiError> {
 
 /// `GET /api/v1/status/tsdb/blocks`.
 pub async fn blocks(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    let job = Job { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
-    let found = app.queries.look_up(job, |leaf, active| leaf.blocks_of(&active.job.tenant, &active.budget).boxed());
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
+    let found =
+        app.queries.look_up(job, |querier, active| querier.blocks_of(&active.job.tenant, &active.budget).boxed());
     let found = found.await.map_err(|e| ApiError::of(&e))?.value;
     let blocks: Vec<Value> = found.iter().map(|block| describe(block)).collect();
     Ok(success(&json!({ "blocks": blocks })))

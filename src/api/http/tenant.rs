@@ -28,18 +28,18 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        let wrong = |what: String| ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {what}"));
+        let invalid = |message: String| ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {message}"));
         let mut tenant: Option<TenantId> = None;
         for header in parts.headers.get_all(TENANT_HEADER) {
-            let text = header.to_str().map_err(|_| wrong("not text".to_owned()))?;
+            let text = header.to_str().map_err(|_| invalid("not text".to_owned()))?;
             for name in text.split(',') {
-                let named = TenantId::new(name.trim()).map_err(wrong)?;
+                let named = TenantId::new(name.trim()).map_err(invalid)?;
                 if let Some(other) = tenant.replace(named.clone()).filter(|other| *other != named) {
-                    let what = format!(
+                    let message = format!(
                         "two tenants are named, {other} and {named}. A proxy in front must replace the client's header, not add \
                          to it"
                     );
-                    return Err(wrong(what));
+                    return Err(invalid(message));
                 }
             }
         }

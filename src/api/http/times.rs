@@ -15,7 +15,7 @@ use crate::model::time::parse_duration_ms;
 const MIN_TIME: &str = "-292273086-05-16T16:47:06Z";
 pub(super) const MAX_TIME: &str = "292277025-08-18T07:12:54.999999999Z";
 /// The values of `MIN_TIME` and `MAX_TIME` here, in milliseconds.
-const WIDEST: (i64, i64) = (i64::MIN / 4, i64::MAX / 4);
+const TIME_BOUNDS_MS: (i64, i64) = (i64::MIN / 4, i64::MAX / 4);
 
 /// Parses Unix seconds or RFC 3339 into milliseconds, clamped so that adding a step or lookback never overflows.
 pub fn parse_time(text: &str) -> Result<i64, String> {
@@ -23,12 +23,12 @@ pub fn parse_time(text: &str) -> Result<i64, String> {
         // Round the fraction separately: scaling it together with the seconds would lose its last digits.
         let (whole, fraction) = (seconds.trunc(), (seconds.fract() * 1000.0).round());
         let ms = (whole as i128).saturating_mul(1000).saturating_add(fraction as i128);
-        let ms = ms.clamp(WIDEST.0.into(), WIDEST.1.into());
+        let ms = ms.clamp(TIME_BOUNDS_MS.0.into(), TIME_BOUNDS_MS.1.into());
         return Ok(ms as i64);
     }
     match text {
-        MIN_TIME => Ok(WIDEST.0),
-        MAX_TIME => Ok(WIDEST.1),
+        MIN_TIME => Ok(TIME_BOUNDS_MS.0),
+        MAX_TIME => Ok(TIME_BOUNDS_MS.1),
         _ => rfc3339(text.as_bytes()).ok_or_else(|| format!("cannot parse {} to a valid timestamp", Quoted(text))),
     }
 }
@@ -81,10 +81,10 @@ fn digits(rest: &mut &[u8], count: usize) -> Option<i64> {
 }
 
 /// Consumes one byte, which must be `expected`.
-fn after<'a, 'b>(rest: &'a mut &'b [u8], wanted: u8) -> Option<&'a mut &'b [u8]> {
+fn after<'a, 'b>(rest: &'a mut &'b [u8], expected: u8) -> Option<&'a mut &'b [u8]> {
     let (first, after) = rest.split_first()?;
     *rest = after;
-    (*first == wanted).then_some(rest)
+    (*first == expected).then_some(rest)
 }
 
 /// Parses seconds or a Prometheus duration into nanoseconds.
@@ -119,8 +119,8 @@ mod tests {
             ("2026-06-01T00:00:00Z", 1_780_272_000_000),
             ("2026-06-01T02:00:00.5+02:00", 1_780_272_000_500),
             ("2026-06-01T0:00:00,1239999999999Z", 1_780_272_000_123),
-            ("1e300", WIDEST.1),
-            ("-1e300", WIDEST.0),
+            ("1e300", TIME_BOUNDS_MS.1),
+            ("-1e300", TIME_BOUNDS_MS.0),
             ("0001-01-01T00:00:00Z", -62_135_596_800_000),
             ("9999-12-31T23:59:59.999999Z", 253_402_300_799_999),
             ("9999-12-31T23:59:59-23:59", 253_402_387_139_000),

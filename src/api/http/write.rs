@@ -41,14 +41,14 @@ pub async fn remote_write(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let response = answer(&app, tenant, client, &headers, body).await;
+    let response = respond(&app, tenant, client, &headers, body).await;
     if !response.status().is_success() {
         app.ingest.metrics.refused(response.status().as_u16());
     }
     response
 }
 
-async fn answer(
+async fn respond(
     app: &App,
     tenant: TenantId,
     client: Option<Extension<ClientAddress>>,
@@ -73,26 +73,26 @@ async fn answer(
 }
 
 /// A failed write; some of its samples may still have been stored.
-struct Refused {
+struct WriteFailure {
     kind: Kind,
     message: String,
     /// Seconds until capacity is available, if known.
     retry_after_s: Option<u64>,
 }
 
-impl From<(Kind, String)> for Refused {
+impl From<(Kind, String)> for WriteFailure {
     fn from((kind, message): (Kind, String)) -> Self {
         Self { kind, message, retry_after_s: None }
     }
 }
 
-impl From<IngestError> for Refused {
+impl From<IngestError> for WriteFailure {
     fn from(e: IngestError) -> Self {
         Self { kind: e.kind(), message: e.to_string(), retry_after_s: e.retry_after_s() }
     }
 }
 
-impl IntoResponse for Refused {
+impl IntoResponse for WriteFailure {
     fn into_response(self) -> Response {
         let mut response = write_error(self.kind, self.message);
         if let Some(seconds) = self.retry_after_s {
@@ -112,40 +112,41 @@ async fn read_and_write(
     protocol: Protocol,
     length: Option<usize>,
     body: Body,
-) -> Result<WriteOutcome, Refused> {
+) -> Result<WriteOutcome, WriteFailure> {
     let limit = app.ingest.max_body_bytes();
-    let too_long = || Refused::from((Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})")));
+    let too_long =
+        || WriteFailure::from((Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})")));
     if length.is_some_and(|n| n > limit) {
         return Err(too_long());
     }
     let mut pass = app.ingest.gate.enter(length.unwrap_or(0))?;
     let reading = async {
-        let broken = |e: axum::Error| Refused::from((Kind::Invalid, format!("read body: {e}")));
+        let broken = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));
         if length.is_some() {
             return axum::body::to_bytes(body, limit).await.map_err(broken);
         }
         // The length is unknown, so reserve capacity as the chunks arrive.
-        let (mut pieces, mut all) = (body.into_data_stream(), BytesMut::new());
-        while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(broken)?;
-            if all.len() + piece.len() > limit {
+        let (mut chunks, mut all) = (body.into_data_stream(), BytesMut::new());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(broken)?;
+            if all.len() + chunk.len() > limit {
                 return Err(too_long());
             }
-            pass.grow(piece.len())?;
-            all.extend_from_slice(&piece);
+            pass.grow(chunk.len())?;
+            all.extend_from_slice(&chunk);
         }
         Ok(all.freeze())
     };
     let late =
-        |_| Refused::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
+        |_| WriteFailure::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
     let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(late)??;
     match app.ingest.write(pass, sender, tenant, protocol, &body).await {
-        Err(e @ IngestError::NotTaken { .. }) => {
+        Err(e @ IngestError::AppendTimeout { .. }) => {
             // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
-            let lack = app.cluster.lack().await.map_or_else(String::new, |lack| format!("; {lack}"));
+            let lack = app.cluster.quorum_loss().await.map_or_else(String::new, |lack| format!("; {lack}"));
             Err((e.kind(), format!("{e}{lack}")).into())
         }
-        outcome => outcome.map_err(Refused::from),
+        outcome => outcome.map_err(WriteFailure::from),
     }
 }
 

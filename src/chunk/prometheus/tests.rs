@@ -4,15 +4,15 @@ use super::*;
 use crate::chunk::bits::BitReader;
 
 fn chunk_of(samples: &[(i64, f64)]) -> Vec<u8> {
-    let mut chunks = PrometheusChunks::default();
+    let mut chunks = PrometheusEncoder::default();
     assert!(samples.iter().all(|(t, v)| chunks.push_float(*t, *v).is_none()));
     chunks.finish().unwrap().bytes
 }
 
 /// A decoder written from the specification, independently of the encoder.
-struct Reader<'a>(BitReader<'a>);
+struct ReferenceDecoder<'a>(BitReader<'a>);
 
-impl Reader<'_> {
+impl ReferenceDecoder<'_> {
     fn uvarint(&mut self) -> u64 {
         let (mut v, mut shift) = (0u64, 0);
         loop {
@@ -59,7 +59,7 @@ impl Reader<'_> {
 
 fn read_xor(bytes: &[u8]) -> Vec<(i64, u64)> {
     let total = u16::from_be_bytes([bytes[0], bytes[1]]);
-    let mut r = Reader(BitReader::new(&bytes[2..]));
+    let mut r = ReferenceDecoder(BitReader::new(&bytes[2..]));
     let z = r.uvarint();
     let (mut out, mut delta, mut window) = (Vec::new(), 0i64, (0, 0));
     out.push(((z >> 1) as i64 ^ -((z & 1) as i64), r.0.read(64)));
@@ -71,20 +71,20 @@ fn read_xor(bytes: &[u8]) -> Vec<(i64, u64)> {
         let (t, v) = out[out.len() - 1];
         out.push((t + delta, r.xor(v, &mut window)));
     }
-    assert!(r.0.overrun("xor").is_ok());
+    assert!(r.0.check_overrun("xor").is_ok());
     out
 }
 
 fn read_histograms(bytes: &[u8]) -> Vec<(i64, Histogram)> {
     let total = u16::from_be_bytes([bytes[0], bytes[1]]);
-    let mut r = Reader(BitReader::new(&bytes[3..]));
+    let mut r = ReferenceDecoder(BitReader::new(&bytes[3..]));
     let zero_threshold = match r.0.read(8) {
         0 => 0.0,
         255 => f64::from_bits(r.0.read(64)),
         exponent => 0.5 * 2f64.powi(exponent as i32 - 243),
     };
     let schema = r.varbit() as i32;
-    let spans = |r: &mut Reader<'_>| -> Vec<Span> {
+    let spans = |r: &mut ReferenceDecoder<'_>| -> Vec<Span> {
         let n = r.varbit_unsigned();
         (0..n).map(|_| Span { length: r.varbit_unsigned() as u32, offset: r.varbit() as i32 }).collect()
     };
@@ -116,7 +116,7 @@ fn read_histograms(bytes: &[u8]) -> Vec<(i64, Histogram)> {
         let (positive, negative) = (positive.to_vec(), negative.to_vec());
         out.push((t, Histogram { count, zero_count, sum, positive, negative, ..layout.clone() }));
     }
-    assert!(r.0.overrun("histogram").is_ok());
+    assert!(r.0.check_overrun("histogram").is_ok());
     out
 }
 
@@ -146,9 +146,10 @@ fn histograms_read_back() {
         custom_values: vec![0.005, 2.5, 1e-9, 33_554.43, 1e9],
         ..Histogram::default()
     };
-    for of in [&exponential as &dyn Fn(f64) -> Histogram, &custom] {
-        let given: Vec<_> = [(-7, 1.0), (15_000, 2.0), (30_000, 2.0), (1 << 40, 1e15)].map(|(t, n)| (t, of(n))).into();
-        let mut chunks = PrometheusChunks::default();
+    for make_histogram in [&exponential as &dyn Fn(f64) -> Histogram, &custom] {
+        let given: Vec<_> =
+            [(-7, 1.0), (15_000, 2.0), (30_000, 2.0), (1 << 40, 1e15)].map(|(t, n)| (t, make_histogram(n))).into();
+        let mut chunks = PrometheusEncoder::default();
         assert!(given.iter().all(|(t, h)| chunks.push_histogram(*t, h).is_none()));
         let chunk = chunks.finish().unwrap();
         let without_hint = |(t, h): (i64, Histogram)| (t, Histogram { reset_hint: ResetHint::Unknown, ..h });
@@ -182,7 +183,7 @@ fn a_chunk_of_floats_has_the_bytes_prometheus_writes() {
 
 #[test]
 fn chunks_end_after_enough_samples_and_between_kinds() {
-    let mut chunks = PrometheusChunks::default();
+    let mut chunks = PrometheusEncoder::default();
     let mut done: Vec<_> = (0..250).filter_map(|i| chunks.push_float(i, i as f64)).collect();
     done.extend(chunks.push_histogram(250, &Histogram::default()));
     done.extend(chunks.finish());
@@ -192,7 +193,7 @@ fn chunks_end_after_enough_samples_and_between_kinds() {
 }
 
 #[test]
-fn histograms_share_a_chunk_only_while_no_reset_is_known() {
+fn histogram_chunks_are_cut_at_possible_resets() {
     let h = |reset_hint, spans: &[Span], sum| Histogram {
         reset_hint,
         sum,
@@ -213,7 +214,7 @@ fn histograms_share_a_chunk_only_while_no_reset_is_known() {
         h(NotReset, &two, stale),
         h(NotReset, &two, 1.0),
     ];
-    let mut chunks = PrometheusChunks::default();
+    let mut chunks = PrometheusEncoder::default();
     let mut done: Vec<_> = given.iter().zip(0..).filter_map(|(h, t)| chunks.push_histogram(t, h)).collect();
     done.extend(chunks.finish());
     let shapes: Vec<_> = done.iter().map(|c| (c.bytes[1], c.bytes[2])).collect();
@@ -221,9 +222,9 @@ fn histograms_share_a_chunk_only_while_no_reset_is_known() {
 }
 
 #[test]
-fn numbers_of_histogram_chunks_take_their_classes() {
-    let bits_of = |write: &dyn Fn(&mut Bits)| {
-        let mut bits = Bits::with_header(0);
+fn histogram_fields_have_the_expected_bit_widths() {
+    let bits_of = |write: &dyn Fn(&mut BitWriter)| {
+        let mut bits = BitWriter::with_header(0);
         write(&mut bits);
         (bits.buf.len() * 8 - usize::from(bits.free.0), bits.buf[0])
     };

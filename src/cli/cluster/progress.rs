@@ -6,16 +6,16 @@
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
-use super::view::{Group, View};
+use super::view::{ClusterStatus, ReportedGroup};
 
-const LOOK: Duration = Duration::from_secs(1);
-const LOG_EVERY: u32 = 10;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLLS_PER_LOG_LINE: u32 = 10;
 /// Number of consecutive failed polls to tolerate before giving up.
-const PATIENCE: u32 = 120;
+const MAX_FAILED_POLLS: u32 = 120;
 
 /// The state in which a change is complete.
 #[derive(Debug, Clone)]
-pub(super) enum Goal {
+pub(super) enum ChangeGoal {
     /// A node holds no replicas.
     Empty(String),
     /// All replicas are where they should be.
@@ -24,24 +24,25 @@ pub(super) enum Goal {
     Retired,
 }
 
-impl Goal {
+impl ChangeGoal {
     /// Describes the remaining work; `None` once the goal is reached.
-    pub fn missing(&self, view: &View) -> Option<String> {
+    pub fn remaining(&self, view: &ClusterStatus) -> Option<String> {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;
-                let held = view.shard_groups().filter(|group| group.on().contains(&id)).count();
-                let nowhere = !view.takers().any(|node| node.id != id);
-                let rest = if nowhere { "stay until another node accepts replicas" } else { "move to other nodes" };
+                let held = view.shard_groups().filter(|group| group.member_nodes().contains(&id)).count();
+                let no_destination = !view.eligible_nodes().any(|node| node.id != id);
+                let rest =
+                    if no_destination { "stay until another node accepts replicas" } else { "move to other nodes" };
                 (held > 0).then(|| format!("{name} still has replicas of {}, which {rest}", shards(held)))
             }
-            Self::Settled => match view.shard_groups().filter(|group| group.moves()).count() {
+            Self::Settled => match view.shard_groups().filter(|group| group.is_moving()).count() {
                 0 if view.settled == Some(false) => Some("more replicas are about to move".to_owned()),
                 0 => None,
                 moving => Some(format!("replicas of {} are moving", shards(moving))),
             },
             Self::Retired => {
-                let is_older = |group: &&Group| group.epoch.is_some_and(|epoch| epoch < view.epoch);
+                let is_older = |group: &&ReportedGroup| group.epoch.is_some_and(|epoch| epoch < view.epoch);
                 let older = view.groups.iter().filter(is_older).count();
                 (older > 0).then(|| format!("still to be written to the bucket: {} of earlier epochs", shards(older)))
             }
@@ -54,17 +55,20 @@ fn shards(n: usize) -> String {
 }
 
 /// Polls until the goal is reached, showing the remaining work.
-pub(super) async fn wait(goal: &Goal, mut look: impl AsyncFnMut() -> anyhow::Result<View>) -> anyhow::Result<()> {
-    let mut progress = Progress { is_terminal: std::io::stderr().is_terminal(), said: String::new(), looks: 0 };
+pub(super) async fn wait(
+    goal: &ChangeGoal,
+    mut poll: impl AsyncFnMut() -> anyhow::Result<ClusterStatus>,
+) -> anyhow::Result<()> {
+    let mut progress = ProgressLine { is_terminal: std::io::stderr().is_terminal(), message: String::new(), polls: 0 };
     let mut failures = 0;
     loop {
-        let text = match look().await {
+        let text = match poll().await {
             Ok(view) => {
                 failures = 0;
-                goal.missing(&view)
+                goal.remaining(&view)
             }
             // The polled node may be restarting.
-            Err(e) if failures < PATIENCE => {
+            Err(e) if failures < MAX_FAILED_POLLS => {
                 failures += 1;
                 Some(format!("waiting for a response: {e:#}"))
             }
@@ -78,32 +82,32 @@ pub(super) async fn wait(goal: &Goal, mut look: impl AsyncFnMut() -> anyhow::Res
             return Ok(());
         };
         progress.show(text);
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-struct Progress {
+struct ProgressLine {
     is_terminal: bool,
-    said: String,
-    looks: u32,
+    message: String,
+    polls: u32,
 }
 
-impl Progress {
+impl ProgressLine {
     fn show(&mut self, text: String) {
-        let is_due = self.is_terminal || self.looks.is_multiple_of(LOG_EVERY);
-        self.looks += 1;
-        if text == self.said || !is_due {
+        let is_due = self.is_terminal || self.polls.is_multiple_of(POLLS_PER_LOG_LINE);
+        self.polls += 1;
+        if text == self.message || !is_due {
             return;
         }
         let mut out = std::io::stderr().lock();
         // Keep waiting even if standard error is closed.
         let _ = if self.is_terminal { write!(out, "\r\x1b[K{text}") } else { writeln!(out, "{text}") };
         let _ = out.flush();
-        self.said = text;
+        self.message = text;
     }
 
     fn end(&self) {
-        if self.is_terminal && !self.said.is_empty() {
+        if self.is_terminal && !self.message.is_empty() {
             let _ = write!(std::io::stderr().lock(), "\r\x1b[K");
         }
     }
@@ -115,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    fn view(settled: Value, members: &[u64], nodes: &[u64]) -> View {
+    fn view(settled: Value, members: &[u64], nodes: &[u64]) -> ClusterStatus {
         let on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
         let node = |id: &u64| json!({"id": id, "name": format!("n{id}"), "status": "active"});
         let data = json!({
@@ -130,26 +134,26 @@ mod tests {
 
     #[test]
     fn a_drained_node_is_waited_for_until_no_shard_has_it_as_a_member() {
-        let goal = Goal::Empty("n2".to_owned());
-        let missing = |members: &[u64], nodes: &[u64]| goal.missing(&view(Value::Null, members, nodes));
+        let goal = ChangeGoal::Empty("n2".to_owned());
+        let remaining = |members: &[u64], nodes: &[u64]| goal.remaining(&view(Value::Null, members, nodes));
         assert_eq!(
-            missing(&[1, 2], &[1, 2]).as_deref(),
+            remaining(&[1, 2], &[1, 2]).as_deref(),
             Some("n2 still has replicas of 1 shard, which move to other nodes")
         );
-        assert_eq!(missing(&[1], &[1, 2]), None, "its meta replica does not count");
-        let said = missing(&[2], &[2]).unwrap();
-        assert!(said.ends_with("which stay until another node accepts replicas"), "{said}");
-        assert_eq!(missing(&[2], &[1]), None, "it was removed");
+        assert_eq!(remaining(&[1], &[1, 2]), None, "its meta replica does not count");
+        let message = remaining(&[2], &[2]).unwrap();
+        assert!(message.ends_with("which stay until another node accepts replicas"), "{message}");
+        assert_eq!(remaining(&[2], &[1]), None, "it was removed");
     }
 
     #[test]
-    fn replicas_are_waited_for_that_move_or_are_about_to() {
-        let missing = |settled, members: &[u64]| Goal::Settled.missing(&view(settled, members, &[1, 2]));
-        assert_eq!(missing(json!(true), &[1]), None);
-        assert_eq!(missing(Value::Null, &[1]), None, "an earlier release does not report planned moves");
-        assert_eq!(missing(json!(false), &[1]).as_deref(), Some("more replicas are about to move"));
-        assert_eq!(missing(json!(false), &[2]).as_deref(), Some("replicas of 1 shard are moving"));
-        let older = Goal::Retired.missing(&view(Value::Null, &[1], &[1]));
+    fn waits_for_running_and_planned_replica_moves() {
+        let remaining = |settled, members: &[u64]| ChangeGoal::Settled.remaining(&view(settled, members, &[1, 2]));
+        assert_eq!(remaining(json!(true), &[1]), None);
+        assert_eq!(remaining(Value::Null, &[1]), None, "an earlier release does not report planned moves");
+        assert_eq!(remaining(json!(false), &[1]).as_deref(), Some("more replicas are about to move"));
+        assert_eq!(remaining(json!(false), &[2]).as_deref(), Some("replicas of 1 shard are moving"));
+        let older = ChangeGoal::Retired.remaining(&view(Value::Null, &[1], &[1]));
         assert_eq!(older.as_deref(), Some("still to be written to the bucket: 1 shard of earlier epochs"));
     }
 }

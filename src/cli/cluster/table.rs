@@ -2,12 +2,12 @@
 
 use std::fmt::Write as _;
 
-use super::view::{Group, View};
+use super::view::{ClusterStatus, ReportedGroup};
 use crate::cli::columns;
 use crate::raft::GroupId;
 
 /// Formats under-replicated shards, a cluster summary, the nodes and the groups.
-pub(super) fn table(view: &View) -> String {
+pub(super) fn table(view: &ClusterStatus) -> String {
     let name = |id: Option<u64>| match view.nodes.iter().find(|node| Some(node.id) == id) {
         Some(node) => cell(&node.name),
         None => id.map_or_else(|| cell(""), |id| id.to_string()),
@@ -31,7 +31,7 @@ pub(super) fn table(view: &View) -> String {
         let leads = view.groups.iter().filter(|group| group.leader == Some(node.id)).count();
         let meta = if node.votes_in_meta { "voter" } else { "learner" };
         // Being unreachable matters more than the node's administrative status.
-        let status = if node.is_silent() { "silent" } else { &node.status };
+        let status = if node.is_unreachable() { "silent" } else { &node.status };
         let mut row = vec![cell(&node.name), node.id.to_string(), cell(&node.zone), cell(status)];
         row.extend([meta.to_owned(), node.replicas.to_string(), leads.to_string()]);
         row.extend([cell(&node.grpc), cell(&node.http), cell(node.release()), node.level().to_string()]);
@@ -48,7 +48,7 @@ pub(super) fn table(view: &View) -> String {
     out
 }
 
-fn title(group: &Group) -> String {
+fn title(group: &ReportedGroup) -> String {
     match group.shard {
         Some(shard) => format!("shard {shard}, epoch {}", group.epoch.unwrap_or_default()),
         None => group.group.parse().map_or_else(|_| group.group.clone(), |id| GroupId(id).name()),

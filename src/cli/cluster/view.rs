@@ -11,14 +11,14 @@ use serde::Deserialize;
 
 use crate::cli::columns;
 use crate::env::CLOCK_TOLERANCE_MS;
-use crate::meta::placement::copies::{self, Shards, Shortage};
+use crate::meta::placement::copies::{self, ShardRanges, Shortage};
 use crate::meta::protocol;
 use crate::model::{Epoch, ShardId};
 
 /// The cluster status as reported by one node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct View {
+pub(super) struct ClusterStatus {
     pub cluster: Option<String>,
     pub epoch: u64,
     pub shards: u32,
@@ -29,13 +29,13 @@ pub(super) struct View {
     /// Shards that serve neither writes nor reads, with the reason.
     unavailable: Option<String>,
     pub epochs: Vec<serde::de::IgnoredAny>,
-    pub nodes: Vec<Node>,
-    pub groups: Vec<Group>,
+    pub nodes: Vec<ReportedNode>,
+    pub groups: Vec<ReportedGroup>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct Node {
+pub(super) struct ReportedNode {
     pub id: u64,
     pub name: String,
     pub zone: String,
@@ -52,30 +52,30 @@ pub(super) struct Node {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Group {
+pub(super) struct ReportedGroup {
     /// The group id, in decimal.
     pub group: String,
     pub epoch: Option<u64>,
     pub shard: Option<u32>,
-    pub replicas: Vec<Replica>,
-    members: Option<Vec<Replica>>,
+    pub replicas: Vec<ReportedReplica>,
+    members: Option<Vec<ReportedReplica>>,
     pub leader: Option<u64>,
     pub preferred: Option<u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Replica {
+pub(super) struct ReportedReplica {
     pub node: u64,
 }
 
-impl Node {
-    pub fn is_silent(&self) -> bool {
+impl ReportedNode {
+    pub fn is_unreachable(&self) -> bool {
         self.answers == Some(false)
     }
 
-    fn takes_replicas(&self) -> bool {
-        self.status == "active" && !self.is_silent()
+    fn accepts_replicas(&self) -> bool {
+        self.status == "active" && !self.is_unreachable()
     }
 
     pub fn release(&self) -> &str {
@@ -88,7 +88,7 @@ impl Node {
     }
 }
 
-impl View {
+impl ClusterStatus {
     /// A line for each node whose clock is wrong.
     pub fn wrong_clocks(&self) -> String {
         let mut out = String::new();
@@ -105,69 +105,69 @@ impl View {
     }
 }
 
-impl Group {
+impl ReportedGroup {
     fn id(&self) -> Option<(Epoch, ShardId)> {
         Some((Epoch(self.epoch?), ShardId(self.shard?)))
     }
 
-    fn wanted_on(&self) -> BTreeSet<u64> {
+    fn placement_nodes(&self) -> BTreeSet<u64> {
         self.replicas.iter().map(|replica| replica.node).collect()
     }
 
     /// The nodes that have a copy.
-    pub fn on(&self) -> BTreeSet<u64> {
+    pub fn member_nodes(&self) -> BTreeSet<u64> {
         let members = self.members.as_ref().map(|members| members.iter().map(|member| member.node).collect());
-        members.unwrap_or_else(|| self.wanted_on())
+        members.unwrap_or_else(|| self.placement_nodes())
     }
 
-    pub fn moves(&self) -> bool {
-        self.on() != self.wanted_on()
+    pub fn is_moving(&self) -> bool {
+        self.member_nodes() != self.placement_nodes()
     }
 }
 
-impl View {
-    pub fn node(&self, id_or_name: &str) -> Option<&Node> {
+impl ClusterStatus {
+    pub fn node(&self, id_or_name: &str) -> Option<&ReportedNode> {
         let named = self.nodes.iter().find(|node| node.name == id_or_name);
         named.or_else(|| self.nodes.iter().find(|node| node.id.to_string() == id_or_name))
     }
 
     /// The shards, without meta.
-    pub fn shard_groups(&self) -> impl Iterator<Item = &Group> {
+    pub fn shard_groups(&self) -> impl Iterator<Item = &ReportedGroup> {
         self.groups.iter().filter(|group| group.shard.is_some())
     }
 
-    pub fn takers(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.iter().filter(|node| node.takes_replicas())
+    pub fn eligible_nodes(&self) -> impl Iterator<Item = &ReportedNode> {
+        self.nodes.iter().filter(|node| node.accepts_replicas())
     }
 
     /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
     pub fn shortages(&self) -> String {
-        let wanted = copies::wanted(self.replication);
-        let silent: BTreeMap<u64, &str> =
-            self.nodes.iter().filter(|node| node.is_silent()).map(|node| (node.id, node.name.as_str())).collect();
+        let wanted = copies::desired(self.replication);
+        let unreachable: BTreeMap<u64, &str> =
+            self.nodes.iter().filter(|node| node.is_unreachable()).map(|node| (node.id, node.name.as_str())).collect();
         let (mut lacking, mut missed) = (BTreeMap::<usize, BTreeSet<_>>::new(), BTreeSet::new());
         for (group, id) in self.shard_groups().filter_map(|group| Some((group, group.id()?))) {
-            let on = group.on();
-            let there = on.iter().filter(|node| !silent.contains_key(node)).count();
-            if there < wanted {
-                lacking.entry(there).or_default().insert(id);
-                missed.extend(on.iter().filter_map(|node| silent.get(node).copied()));
+            let on = group.member_nodes();
+            let reachable = on.iter().filter(|node| !unreachable.contains_key(node)).count();
+            if reachable < wanted {
+                lacking.entry(reachable).or_default().insert(id);
+                missed.extend(on.iter().filter_map(|node| unreachable.get(node).copied()));
             }
         }
-        let mut out = self.unavailable.iter().map(|why| format!("Not available: {why}\n\n")).collect::<String>();
+        let mut out = self.unavailable.iter().map(|reason| format!("Not available: {reason}\n\n")).collect::<String>();
         if lacking.is_empty() {
             return out;
         }
         out.push_str("Too few copies:\n");
-        for (there, shards) in &lacking {
-            let _ = writeln!(out, "  {there} of {wanted}: {}", Shards(shards));
+        for (reachable, shards) in &lacking {
+            let _ = writeln!(out, "  {reachable} of {wanted}: {}", ShardRanges(shards));
         }
-        let takers = self.takers().count();
+        let eligible_nodes = self.eligible_nodes().count();
         if !missed.is_empty() {
             let missed = missed.into_iter().collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "  These nodes hold copies but are unreachable: {missed}");
         }
-        match wanted.saturating_sub(takers) {
+        match wanted.saturating_sub(eligible_nodes) {
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
                 let _ = writeln!(out, "  {wanted} copies need {wanted} active nodes: add {missing} more");
@@ -178,21 +178,21 @@ impl View {
     }
 
     /// Returns the shards that would lose copies without these nodes. Servers of earlier releases do not check this.
-    pub fn shortage_without(&self, gone: &[String]) -> Option<Shortage> {
-        let gone: BTreeSet<u64> = gone.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
-        let takers = self.takers().filter(|node| !gone.contains(&node.id)).count();
-        let wanted = copies::wanted(self.replication);
-        let left = copies::wanted(takers as u32).min(wanted);
-        let has_more = |group: &&Group| group.replicas.len() > left;
+    pub fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
+        let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
+        let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
+        let wanted = copies::desired(self.replication);
+        let left = copies::desired(eligible_nodes as u32).min(wanted);
+        let has_more = |group: &&ReportedGroup| group.replicas.len() > left;
         let now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
-        let shards: BTreeSet<_> = self.shard_groups().filter(has_more).filter_map(Group::id).collect();
-        let is_short = left < wanted && takers > 0 && !shards.is_empty();
-        is_short.then_some(Shortage { shards, now, left, missing_nodes: wanted - takers.min(wanted) })
+        let shards: BTreeSet<_> = self.shard_groups().filter(has_more).filter_map(ReportedGroup::id).collect();
+        let is_short = left < wanted && eligible_nodes > 0 && !shards.is_empty();
+        is_short.then_some(Shortage { shards, now, left, missing_nodes: wanted - eligible_nodes.min(wanted) })
     }
 
     /// The protocol level of the cluster, and which nodes keep it from being higher.
     pub fn levels(&self) -> String {
-        let levels = || self.nodes.iter().map(Node::level);
+        let levels = || self.nodes.iter().map(ReportedNode::level);
         let all = self.protocol_level.or_else(|| levels().min()).unwrap_or(0);
         let newest = levels().max().unwrap_or(0);
         if newest <= all {
@@ -210,14 +210,15 @@ mod tests {
 
     use super::*;
 
-    fn view(data: Value) -> View {
+    fn view(data: Value) -> ClusterStatus {
         serde_json::from_value(data).unwrap()
     }
 
     /// Three nodes; four shards whose members are on these nodes.
-    fn cluster(members: [Option<&[u64]>; 4], silent: u64) -> View {
+    fn cluster(members: [Option<&[u64]>; 4], unreachable: u64) -> ClusterStatus {
         let on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
-        let node = |id: u64| json!({"id": id, "name": format!("n{id}"), "status": "active", "answers": id != silent});
+        let node =
+            |id: u64| json!({"id": id, "name": format!("n{id}"), "status": "active", "answers": id != unreachable});
         let group = |(shard, members): (usize, &Option<&[u64]>)| json!({"epoch": 1, "shard": shard, "replicas": on(&[1, 2, 3]), "members": members.map(on)});
         view(json!({"replication": 3, "nodes": [node(1), node(2), node(3)],
             "groups": members.iter().enumerate().map(group).collect::<Vec<_>>()}))
@@ -239,7 +240,7 @@ mod tests {
         let all: Option<&[u64]> = Some(&[1, 2, 3]);
         assert_eq!(cluster([all; 4], 0).shortages(), "");
         assert_eq!(cluster([None; 4], 0).shortages(), "", "their membership is unknown");
-        let said = cluster([all, Some(&[1]), Some(&[1]), Some(&[2, 3])], 0).shortages();
+        let message = cluster([all, Some(&[1]), Some(&[1]), Some(&[2, 3])], 0).shortages();
         let expected = "\
 Too few copies:
   1 of 3: shards 1-2 of epoch 1
@@ -247,8 +248,8 @@ Too few copies:
   Copies are being added on other nodes, a few shards at a time
 
 ";
-        assert_eq!(said, expected);
-        let said = cluster([all; 4], 2).shortages();
+        assert_eq!(message, expected);
+        let message = cluster([all; 4], 2).shortages();
         let expected = "\
 Too few copies:
   2 of 3: shards 0-3 of epoch 1
@@ -256,16 +257,16 @@ Too few copies:
   3 copies need 3 active nodes: add 1 more
 
 ";
-        assert_eq!(said, expected);
-        let lost = View { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
+        assert_eq!(message, expected);
+        let lost = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
         assert_eq!(lost.shortages(), "Not available: shard 0: no majority\n\n");
     }
 
     #[test]
-    fn a_server_that_would_not_refuse_is_not_asked_to_take_copies_away() {
+    fn loss_of_copies_is_detected_on_the_client() {
         let three = cluster([None; 4], 0);
-        let said = three.shortage_without(&["n3".to_owned()]).unwrap().to_string();
-        assert_eq!(said, "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing");
+        let message = three.shortage_without(&["n3".to_owned()]).unwrap().to_string();
+        assert_eq!(message, "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing");
         assert_eq!(three.shortage_without(&[]), None);
         assert_eq!(three.shortage_without(&["n9".to_owned()]), None);
     }

@@ -7,15 +7,22 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use super::slots::{FIELDS, Field, Text};
+use super::slots::{FIELDS, TargetField, ValueTemplate};
 use super::workload::Workload;
 use crate::ingest::decode::Protocol;
 
-const ALL_FIELDS: [Field; FIELDS] =
-    [Field::Cluster, Field::Instance, Field::Namespace, Field::Node, Field::Pod, Field::Region, Field::Service];
+const ALL_FIELDS: [TargetField; FIELDS] = [
+    TargetField::Cluster,
+    TargetField::Instance,
+    TargetField::Namespace,
+    TargetField::Node,
+    TargetField::Pod,
+    TargetField::Region,
+    TargetField::Service,
+];
 
 /// Encodes requests, one at a time.
-pub struct Encoder {
+pub struct RequestEncoder {
     protocol: Protocol,
     message: Vec<u8>,
     series: Vec<u8>,
@@ -25,17 +32,17 @@ pub struct Encoder {
     symbols: Vec<u8>,
     symbol_count: u32,
     /// Remote write 2.0: the label references of each slot of a block.
-    references: Vec<Vec<(u32, Reference)>>,
+    references: Vec<Vec<(u32, ValueRef)>>,
 }
 
 /// A label value: a common symbol or a field of the target.
 #[derive(Clone, Copy)]
-enum Reference {
+enum ValueRef {
     Symbol(u32),
-    Of(Field),
+    Field(TargetField),
 }
 
-impl Encoder {
+impl RequestEncoder {
     pub fn new(protocol: Protocol, workload: &Workload) -> Self {
         let mut numbers = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
@@ -47,9 +54,9 @@ impl Encoder {
                 next
             })
         };
-        let mut refer = |(name, text): &(&str, Text)| match text {
-            Text::Fixed(text) => (number(name), Reference::Symbol(number(text))),
-            Text::Of(field) => (number(name), Reference::Of(*field)),
+        let mut refer = |(name, text): &(&str, ValueTemplate)| match text {
+            ValueTemplate::Fixed(text) => (number(name), ValueRef::Symbol(number(text))),
+            ValueTemplate::Field(field) => (number(name), ValueRef::Field(*field)),
         };
         let references = workload.block().map(|slot| slot.labels.iter().map(&mut refer).collect()).collect();
         Self {
@@ -100,9 +107,9 @@ impl Encoder {
         let mut refs = Vec::new();
         workload.visit(range, |i, slot, target| {
             // The instance label is unique per target, and each new target needs its own symbols.
-            if target.field(Field::Instance) != pod {
+            if target.field(TargetField::Instance) != pod {
                 pod.clear();
-                pod.push_str(target.field(Field::Instance));
+                pod.push_str(target.field(TargetField::Instance));
                 for field in ALL_FIELDS {
                     bytes_field(message, 4, target.field(field).as_bytes());
                     fields[field as usize] = next;
@@ -115,8 +122,8 @@ impl Encoder {
                 varint(
                     &mut refs,
                     match value {
-                        Reference::Symbol(number) => number.into(),
-                        Reference::Of(field) => fields[field as usize].into(),
+                        ValueRef::Symbol(number) => number.into(),
+                        ValueRef::Field(field) => fields[field as usize].into(),
                     },
                 );
             }
@@ -173,7 +180,7 @@ mod tests {
         let workload = Workload::new(9);
         let t = 1_760_000_000_123;
         for protocol in [Protocol::V1, Protocol::V2] {
-            let mut encoder = Encoder::new(protocol, &workload);
+            let mut encoder = RequestEncoder::new(protocol, &workload);
             for range in [0..700, 650..1500] {
                 let body = encoder.encode(&workload, range.clone(), t).unwrap();
                 let mut d = Decoder::default();

@@ -18,18 +18,18 @@ use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, RETRY_AFTER};
 use url::Url;
 
 use super::ack_log::{Ack, AckLog};
-use super::encode::Encoder;
-use super::stats::Stats;
+use super::encode::RequestEncoder;
+use super::stats::LoadStats;
 use super::workload::Workload;
 use crate::env::Clock;
 use crate::ingest::decode::Protocol;
 
 /// State shared by all workers.
-pub struct Run {
+pub struct LoadRun {
     /// Write endpoints; one is used at a time.
     pub urls: Vec<Url>,
     /// Index of the current URL, modulo their number.
-    pub turn: AtomicUsize,
+    pub url_index: AtomicUsize,
     /// Value of `X-Scope-OrgID`.
     pub tenant: Option<String>,
     pub protocol: Protocol,
@@ -51,41 +51,41 @@ pub struct Run {
     /// How long a request is retried.
     pub retry_for: Duration,
     pub client: reqwest::Client,
-    pub stats: Stats,
+    pub stats: LoadStats,
     pub acks: Option<Mutex<AckLog>>,
     pub clock: Arc<dyn Clock>,
     /// Set to end the run early.
     pub stop: AtomicBool,
 }
 
-enum Attempt {
+enum SendOutcome {
     /// Stored, except for this many rejected samples.
     Acked(u64),
     /// Permanently rejected, with the reason.
     Refused(String),
     /// A retryable failure, with the reason and the server's `Retry-After`.
-    Again(String, Option<Duration>),
+    Retry(String, Option<Duration>),
 }
 
-impl Run {
+impl LoadRun {
     /// Runs one worker, which sends its share of each scrape's batches.
     pub async fn work(self: Arc<Self>, worker: u64) -> anyhow::Result<()> {
-        let mut encoder = Encoder::new(self.protocol, &self.workload);
+        let mut encoder = RequestEncoder::new(self.protocol, &self.workload);
         let batches = self.series.div_ceil(self.batch);
         // Spread over the interval, as scrapes of real targets are.
         let offset = if self.paced { self.interval * worker as i64 / self.workers as i64 } else { 0 };
         let began = self.clock.monotonic();
         for scrape in 0..self.scrapes {
-            let passed = scrape as i64 * self.interval;
+            let elapsed = scrape as i64 * self.interval;
             if self.paced {
-                self.wait(began, passed + offset).await;
+                self.wait(began, elapsed + offset).await;
             }
             for batch in (worker..batches).step_by(self.workers as usize) {
                 if self.stop.load(Ordering::Relaxed) {
                     return Ok(());
                 }
                 let range = batch * self.batch..self.series.min((batch + 1) * self.batch);
-                let t = self.start + passed + offset;
+                let t = self.start + elapsed + offset;
                 let body = encoder.encode(&self.workload, range.clone(), t).context("compressing a request")?;
                 self.deliver(range, t, Bytes::from(body)).await?;
             }
@@ -95,12 +95,12 @@ impl Run {
 
     /// Waits until `due` milliseconds after the worker began.
     async fn wait(&self, began: Duration, due: i64) {
-        let passed = (self.clock.monotonic() - began).as_millis() as i64;
-        if passed > due + self.interval {
+        let elapsed = (self.clock.monotonic() - began).as_millis() as i64;
+        if elapsed > due + self.interval {
             self.stats.late();
         }
         // Sleep in short steps to notice `stop` promptly.
-        let mut left = due - passed;
+        let mut left = due - elapsed;
         while left > 0 && !self.stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(left.min(200) as u64)).await;
             left = due - (self.clock.monotonic() - began).as_millis() as i64;
@@ -110,37 +110,37 @@ impl Run {
     /// Sends one request until it is acknowledged, refused or given up.
     async fn deliver(&self, series: Range<u64>, t: i64, body: Bytes) -> anyhow::Result<()> {
         let (began, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
-        let mut pause = Duration::from_millis(50);
+        let mut backoff = Duration::from_millis(50);
         loop {
-            let (why, asked) = match self.attempt(samples, body.clone()).await {
-                Attempt::Acked(rejected) => {
+            let (reason, retry_after) = match self.attempt(samples, body.clone()).await {
+                SendOutcome::Acked(rejected) => {
                     self.stats.acked(samples, rejected, size, self.clock.monotonic() - began);
                     if let Some(acks) = self.acks.as_ref().filter(|_| rejected == 0) {
                         acks.lock().write(&Ack { series, t }).context("writing the ack log")?;
                     }
                     return Ok(());
                 }
-                Attempt::Refused(why) => {
-                    self.stats.lost(samples, &why);
+                SendOutcome::Refused(reason) => {
+                    self.stats.lost(samples, &reason);
                     return Ok(());
                 }
-                Attempt::Again(why, asked) => (why, asked),
+                SendOutcome::Retry(reason, retry_after) => (reason, retry_after),
             };
-            let over = self.clock.monotonic() - began > self.retry_for;
-            if over || self.stop.load(Ordering::Relaxed) {
-                self.stats.lost(samples, &why);
+            let expired = self.clock.monotonic() - began > self.retry_for;
+            if expired || self.stop.load(Ordering::Relaxed) {
+                self.stats.lost(samples, &reason);
                 return Ok(());
             }
-            self.stats.retried(&why);
+            self.stats.retried(&reason);
             // Try the next server.
-            self.turn.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(asked.unwrap_or(pause).min(self.retry_for)).await;
-            pause = (pause * 2).min(Duration::from_secs(5));
+            self.url_index.fetch_add(1, Ordering::Relaxed);
+            tokio::time::sleep(retry_after.unwrap_or(backoff).min(self.retry_for)).await;
+            backoff = (backoff * 2).min(Duration::from_secs(5));
         }
     }
 
-    async fn attempt(&self, samples: u64, body: Bytes) -> Attempt {
-        let url = self.urls[self.turn.load(Ordering::Relaxed) % self.urls.len()].clone();
+    async fn attempt(&self, samples: u64, body: Bytes) -> SendOutcome {
+        let url = self.urls[self.url_index.load(Ordering::Relaxed) % self.urls.len()].clone();
         let mut request = self
             .client
             .post(url)
@@ -153,26 +153,26 @@ impl Run {
         }
         let response = match request.send().await {
             Ok(response) => response,
-            Err(error) => return Attempt::Again(root_cause(&error), None),
+            Err(error) => return SendOutcome::Retry(root_cause(&error), None),
         };
         let (status, written) = (response.status(), written_samples(response.headers()));
         if status.is_success() {
-            return Attempt::Acked(samples - written.unwrap_or(samples).min(samples));
+            return SendOutcome::Acked(samples - written.unwrap_or(samples).min(samples));
         }
-        let asked =
+        let retry_after =
             response.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()?.parse().ok().map(Duration::from_secs));
         let mut text = response.text().await.unwrap_or_default();
         text.truncate(text.floor_char_boundary(500));
-        let why = format!("{status}: {}", text.trim());
+        let reason = format!("{status}: {}", text.trim());
         match (status, written) {
-            (StatusCode::TOO_MANY_REQUESTS, _) => Attempt::Again(why, asked),
-            (status, _) if status.is_server_error() => Attempt::Again(why, asked),
+            (StatusCode::TOO_MANY_REQUESTS, _) => SendOutcome::Retry(reason, retry_after),
+            (status, _) if status.is_server_error() => SendOutcome::Retry(reason, retry_after),
             // A partial write: the server reports how many samples it stored.
             (StatusCode::BAD_REQUEST, Some(written)) if written > 0 => {
-                self.stats.note(&why);
-                Attempt::Acked(samples - written.min(samples))
+                self.stats.record_rejection(&reason);
+                SendOutcome::Acked(samples - written.min(samples))
             }
-            _ => Attempt::Refused(why),
+            _ => SendOutcome::Refused(reason),
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::model::METRIC_NAME;
 
 /// A label value that depends on the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Field {
+pub(super) enum TargetField {
     Cluster,
     Instance,
     Namespace,
@@ -23,14 +23,14 @@ pub(super) const FIELDS: usize = 7;
 
 /// Where a label's value comes from.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Text {
+pub(super) enum ValueTemplate {
     Fixed(String),
-    Of(Field),
+    Field(TargetField),
 }
 
 /// How the values of a series change over time.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Shape {
+pub(super) enum ValuePattern {
     /// An event counter with this maximum rate per second.
     Count(f64),
     /// A counter of seconds with two decimals and this maximum rate per second.
@@ -54,9 +54,9 @@ pub(super) enum Shape {
 
 /// One series of a target.
 #[derive(Debug, Clone)]
-pub(super) struct Slot {
-    pub(super) labels: Vec<(&'static str, Text)>,
-    pub(super) shape: Shape,
+pub(super) struct SeriesSlot {
+    pub(super) labels: Vec<(&'static str, ValueTemplate)>,
+    pub(super) shape: ValuePattern,
     /// Shared by the series of one histogram, so that its buckets, sum and count are consistent.
     pub(super) group: u32,
     /// The metric type, as numbered in remote write.
@@ -67,58 +67,62 @@ const COUNTER: i32 = 1;
 const GAUGE: i32 = 2;
 const HISTOGRAM: i32 = 3;
 
-const APP: &[(&str, Field)] = &[
-    ("cluster", Field::Cluster),
-    ("container", Field::Service),
-    ("instance", Field::Instance),
-    ("job", Field::Service),
-    ("namespace", Field::Namespace),
-    ("node", Field::Node),
-    ("pod", Field::Pod),
+const APP: &[(&str, TargetField)] = &[
+    ("cluster", TargetField::Cluster),
+    ("container", TargetField::Service),
+    ("instance", TargetField::Instance),
+    ("job", TargetField::Service),
+    ("namespace", TargetField::Namespace),
+    ("node", TargetField::Node),
+    ("pod", TargetField::Pod),
 ];
-const MACHINE: &[(&str, Field)] =
-    &[("cluster", Field::Cluster), ("instance", Field::Instance), ("node", Field::Node), ("region", Field::Region)];
+const MACHINE: &[(&str, TargetField)] = &[
+    ("cluster", TargetField::Cluster),
+    ("instance", TargetField::Instance),
+    ("node", TargetField::Node),
+    ("region", TargetField::Region),
+];
 
-struct List {
-    target: &'static [(&'static str, Field)],
-    slots: Vec<Slot>,
+struct SlotListBuilder {
+    target: &'static [(&'static str, TargetField)],
+    slots: Vec<SeriesSlot>,
     group: u32,
 }
 
-impl List {
-    fn add(&mut self, kind: i32, metric: &str, own: &[(&'static str, &str)], shape: Shape) {
-        let fixed = |(name, value): &(&'static str, &str)| (*name, Text::Fixed((*value).to_owned()));
-        let mut labels: Vec<_> = own.iter().map(fixed).collect();
-        labels.extend(self.target.iter().map(|(name, field)| (*name, Text::Of(*field))));
-        labels.push((METRIC_NAME, Text::Fixed(metric.to_owned())));
+impl SlotListBuilder {
+    fn add(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], shape: ValuePattern) {
+        let fixed = |(name, value): &(&'static str, &str)| (*name, ValueTemplate::Fixed((*value).to_owned()));
+        let mut labels: Vec<_> = extra.iter().map(fixed).collect();
+        labels.extend(self.target.iter().map(|(name, field)| (*name, ValueTemplate::Field(*field))));
+        labels.push((METRIC_NAME, ValueTemplate::Fixed(metric.to_owned())));
         labels.sort_unstable_by_key(|(name, _)| *name);
-        self.slots.push(Slot { labels, shape, group: self.group, kind });
+        self.slots.push(SeriesSlot { labels, shape, group: self.group, kind });
     }
 
     /// Adds a series that is not part of a histogram.
-    fn single(&mut self, kind: i32, metric: &str, own: &[(&'static str, &str)], shape: Shape) {
+    fn single(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], shape: ValuePattern) {
         self.group += 1;
-        self.add(kind, metric, own, shape);
+        self.add(kind, metric, extra, shape);
     }
 
-    fn histogram(&mut self, metric: &str, own: &[(&'static str, &str)], rate: f64, mean: f64) {
+    fn histogram(&mut self, metric: &str, extra: &[(&'static str, &str)], rate: f64, mean: f64) {
         self.group += 1;
         for le in ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"] {
             // Exponentially distributed observations; `+Inf` parses as infinity, whose share is one.
             let bound: f64 = le.parse().unwrap_or(f64::INFINITY);
-            let mut labels = own.to_vec();
+            let mut labels = extra.to_vec();
             labels.push(("le", le));
             let share = 1.0 - (-bound / mean).exp();
-            self.add(HISTOGRAM, &format!("{metric}_bucket"), &labels, Shape::Bucket { rate, share });
+            self.add(HISTOGRAM, &format!("{metric}_bucket"), &labels, ValuePattern::Bucket { rate, share });
         }
-        self.add(HISTOGRAM, &format!("{metric}_count"), own, Shape::Bucket { rate, share: 1.0 });
-        self.add(HISTOGRAM, &format!("{metric}_sum"), own, Shape::Sum { rate, mean });
+        self.add(HISTOGRAM, &format!("{metric}_count"), extra, ValuePattern::Bucket { rate, share: 1.0 });
+        self.add(HISTOGRAM, &format!("{metric}_sum"), extra, ValuePattern::Sum { rate, mean });
     }
 }
 
 /// The series of a machine.
-pub(super) fn machine() -> Vec<Slot> {
-    let mut list = List { target: MACHINE, slots: Vec::new(), group: 0 };
+pub(super) fn machine() -> Vec<SeriesSlot> {
+    let mut list = SlotListBuilder { target: MACHINE, slots: Vec::new(), group: 0 };
     let job = ("job", "node-exporter");
     for cpu in ["0", "1", "2", "3", "4", "5", "6", "7"] {
         for (mode, rate) in [
@@ -131,62 +135,67 @@ pub(super) fn machine() -> Vec<Slot> {
             ("system", 0.2),
             ("user", 0.6),
         ] {
-            list.single(COUNTER, "node_cpu_seconds_total", &[("cpu", cpu), job, ("mode", mode)], Shape::Seconds(rate));
+            list.single(
+                COUNTER,
+                "node_cpu_seconds_total",
+                &[("cpu", cpu), job, ("mode", mode)],
+                ValuePattern::Seconds(rate),
+            );
         }
     }
     for name in ["MemAvailable", "MemFree", "Cached", "Buffers", "Active", "Inactive", "Slab", "Dirty", "Mapped"] {
-        list.single(GAUGE, &format!("node_memory_{name}_bytes"), &[job], Shape::Bytes(4e9));
+        list.single(GAUGE, &format!("node_memory_{name}_bytes"), &[job], ValuePattern::Bytes(4e9));
     }
-    list.single(GAUGE, "node_memory_MemTotal_bytes", &[job], Shape::Constant(33_554_432_000.0));
+    list.single(GAUGE, "node_memory_MemTotal_bytes", &[job], ValuePattern::Constant(33_554_432_000.0));
     for (mount, device) in
         [("/", "/dev/nvme0n1p1"), ("/var/lib/containerd", "/dev/nvme1n1"), ("/boot/efi", "/dev/nvme0n1p15")]
     {
-        let own = [("device", device), ("fstype", "ext4"), job, ("mountpoint", mount)];
-        list.single(GAUGE, "node_filesystem_avail_bytes", &own, Shape::Bytes(8e10));
-        list.single(GAUGE, "node_filesystem_size_bytes", &own, Shape::Constant(107_361_579_008.0));
-        list.single(GAUGE, "node_filesystem_files_free", &own, Shape::Bytes(6e9));
+        let extra = [("device", device), ("fstype", "ext4"), job, ("mountpoint", mount)];
+        list.single(GAUGE, "node_filesystem_avail_bytes", &extra, ValuePattern::Bytes(8e10));
+        list.single(GAUGE, "node_filesystem_size_bytes", &extra, ValuePattern::Constant(107_361_579_008.0));
+        list.single(GAUGE, "node_filesystem_files_free", &extra, ValuePattern::Bytes(6e9));
     }
     for device in ["eth0", "lo", "cni0", "veth1a2b3c"] {
         for direction in ["receive", "transmit"] {
-            let of = |what: &str| format!("node_network_{direction}_{what}_total");
-            let own = [("device", device), job];
-            list.single(COUNTER, &of("bytes"), &own, Shape::Count(200_000.0));
-            list.single(COUNTER, &of("packets"), &own, Shape::Count(900.0));
-            list.single(COUNTER, &of("errs"), &own, Shape::Count(0.0));
-            list.single(COUNTER, &of("drop"), &own, Shape::Count(0.0));
+            let of = |counter: &str| format!("node_network_{direction}_{counter}_total");
+            let extra = [("device", device), job];
+            list.single(COUNTER, &of("bytes"), &extra, ValuePattern::Count(200_000.0));
+            list.single(COUNTER, &of("packets"), &extra, ValuePattern::Count(900.0));
+            list.single(COUNTER, &of("errs"), &extra, ValuePattern::Count(0.0));
+            list.single(COUNTER, &of("drop"), &extra, ValuePattern::Count(0.0));
         }
     }
     for (name, level) in [("node_load1", 6.0), ("node_load5", 5.0), ("node_load15", 4.0)] {
-        list.single(GAUGE, name, &[job], Shape::Level(level));
+        list.single(GAUGE, name, &[job], ValuePattern::Level(level));
     }
-    list.single(GAUGE, "up", &[job], Shape::Constant(1.0));
+    list.single(GAUGE, "up", &[job], ValuePattern::Constant(1.0));
     list.slots
 }
 
 /// The series of one pod of an HTTP service.
-pub(super) fn service() -> Vec<Slot> {
-    let mut list = List { target: APP, slots: Vec::new(), group: 0 };
+pub(super) fn service() -> Vec<SeriesSlot> {
+    let mut list = SlotListBuilder { target: APP, slots: Vec::new(), group: 0 };
     for handler in ["/api/v1/orders", "/api/v1/orders/{id}", "/api/v1/users/{id}", "/healthz"] {
         for method in ["GET", "POST"] {
             list.histogram("http_request_duration_seconds", &[("handler", handler), ("method", method)], 40.0, 0.08);
             for (code, rate) in [("200", 40.0), ("404", 0.5), ("500", 0.0)] {
-                let own = [("code", code), ("handler", handler), ("method", method)];
-                list.single(COUNTER, "http_requests_total", &own, Shape::Count(rate));
+                let extra = [("code", code), ("handler", handler), ("method", method)];
+                list.single(COUNTER, "http_requests_total", &extra, ValuePattern::Count(rate));
             }
         }
     }
-    list.single(COUNTER, "process_cpu_seconds_total", &[], Shape::Seconds(0.8));
-    list.single(GAUGE, "process_resident_memory_bytes", &[], Shape::Bytes(3e8));
-    list.single(GAUGE, "process_open_fds", &[], Shape::Bytes(300_000.0));
-    list.single(GAUGE, "process_start_time_seconds", &[], Shape::Constant(1_758_000_000.42));
-    list.single(GAUGE, "go_goroutines", &[], Shape::Bytes(900_000.0));
+    list.single(COUNTER, "process_cpu_seconds_total", &[], ValuePattern::Seconds(0.8));
+    list.single(GAUGE, "process_resident_memory_bytes", &[], ValuePattern::Bytes(3e8));
+    list.single(GAUGE, "process_open_fds", &[], ValuePattern::Bytes(300_000.0));
+    list.single(GAUGE, "process_start_time_seconds", &[], ValuePattern::Constant(1_758_000_000.42));
+    list.single(GAUGE, "go_goroutines", &[], ValuePattern::Bytes(900_000.0));
     for (quantile, level) in [("0", 0.0001), ("0.25", 0.001), ("0.5", 0.002), ("0.75", 0.005), ("1", 0.05)] {
-        list.single(GAUGE, "go_gc_duration_seconds", &[("quantile", quantile)], Shape::Level(level));
+        list.single(GAUGE, "go_gc_duration_seconds", &[("quantile", quantile)], ValuePattern::Level(level));
     }
     for (resource, unit, value) in [("cpu", "core", 0.5), ("memory", "byte", 536_870_912.0)] {
-        let own = [("resource", resource), ("unit", unit)];
-        list.single(GAUGE, "kube_pod_container_resource_limits", &own, Shape::Constant(value));
+        let extra = [("resource", resource), ("unit", unit)];
+        list.single(GAUGE, "kube_pod_container_resource_limits", &extra, ValuePattern::Constant(value));
     }
-    list.single(GAUGE, "up", &[], Shape::Constant(1.0));
+    list.single(GAUGE, "up", &[], ValuePattern::Constant(1.0));
     list.slots
 }

@@ -21,11 +21,11 @@ pub struct Latencies {
     max: u64,
 }
 
-const FINE: u32 = 5;
+const SUB_BUCKET_BITS: u32 = 5;
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self { buckets: vec![0; 64 << FINE], count: 0, max: 0 }
+        Self { buckets: vec![0; 64 << SUB_BUCKET_BITS], count: 0, max: 0 }
     }
 }
 
@@ -33,9 +33,12 @@ impl Latencies {
     fn add(&mut self, latency: Duration) {
         let micros = (latency.as_micros() as u64).max(1);
         let power = micros.ilog2();
-        let fine =
-            (if power >= FINE { micros >> (power - FINE) } else { micros << (FINE - power) }) & ((1 << FINE) - 1);
-        self.buckets[((power << FINE) as u64 + fine) as usize] += 1;
+        let sub_bucket = (if power >= SUB_BUCKET_BITS {
+            micros >> (power - SUB_BUCKET_BITS)
+        } else {
+            micros << (SUB_BUCKET_BITS - power)
+        }) & ((1 << SUB_BUCKET_BITS) - 1);
+        self.buckets[((power << SUB_BUCKET_BITS) as u64 + sub_bucket) as usize] += 1;
         self.count += 1;
         self.max = self.max.max(micros);
     }
@@ -47,8 +50,8 @@ impl Latencies {
         for (i, n) in self.buckets.iter().enumerate() {
             seen += n;
             if *n > 0 && seen >= rank {
-                let (power, fine) = ((i >> FINE) as i32, (i & ((1 << FINE) - 1)) as f64);
-                let upper = f64::powi(2.0, power) * (1.0 + (fine + 1.0) / f64::from(1 << FINE));
+                let (power, sub_bucket) = ((i >> SUB_BUCKET_BITS) as i32, (i & ((1 << SUB_BUCKET_BITS) - 1)) as f64);
+                let upper = f64::powi(2.0, power) * (1.0 + (sub_bucket + 1.0) / f64::from(1 << SUB_BUCKET_BITS));
                 return upper.min(self.max as f64) / 1e3;
             }
         }
@@ -58,7 +61,7 @@ impl Latencies {
 
 /// Counters of a run.
 #[derive(Debug, Default)]
-pub struct Stats {
+pub struct LoadStats {
     acked: AtomicU64,
     rejected: AtomicU64,
     lost: AtomicU64,
@@ -70,7 +73,7 @@ pub struct Stats {
     first_error: Mutex<Option<String>>,
 }
 
-impl Stats {
+impl LoadStats {
     /// Records an acknowledged request of `samples`, of which `rejected` were permanently rejected.
     pub fn acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
         self.acked.fetch_add(samples - rejected, Ordering::Relaxed);
@@ -81,15 +84,15 @@ impl Stats {
     }
 
     /// Records an abandoned request of `samples`.
-    pub fn lost(&self, samples: u64, why: &str) {
+    pub fn lost(&self, samples: u64, reason: &str) {
         self.lost.fetch_add(samples, Ordering::Relaxed);
-        self.error(why);
+        self.error(reason);
     }
 
     /// Records a failed request that will be retried.
-    pub fn retried(&self, why: &str) {
+    pub fn retried(&self, reason: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);
-        self.error(why);
+        self.error(reason);
     }
 
     /// Records a scrape that began after the next one was due.
@@ -97,13 +100,13 @@ impl Stats {
         self.late.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn error(&self, why: &str) {
-        self.first_error.lock().get_or_insert_with(|| why.to_owned());
+    fn error(&self, reason: &str) {
+        self.first_error.lock().get_or_insert_with(|| reason.to_owned());
     }
 
     /// Records the error message of a partial rejection.
-    pub fn note(&self, why: &str) {
-        self.error(why);
+    pub fn record_rejection(&self, reason: &str) {
+        self.error(reason);
     }
 
     /// Returns the progress line and the acknowledged sample count. `before` is that count as of `since` ago.
@@ -119,11 +122,11 @@ impl Stats {
         (line, acked)
     }
 
-    pub fn report(&self, series: u64, elapsed: Duration) -> Report {
+    pub fn report(&self, series: u64, elapsed: Duration) -> LoadReport {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let latencies = self.latencies.lock();
         let seconds = elapsed.as_secs_f64();
-        Report {
+        LoadReport {
             series,
             seconds,
             samples_acked: load(&self.acked),
@@ -156,7 +159,7 @@ pub struct Quantiles {
 
 /// The result of a load run.
 #[derive(Debug, Clone, Serialize)]
-pub struct Report {
+pub struct LoadReport {
     pub series: u64,
     /// Duration of the run.
     pub seconds: f64,
@@ -181,7 +184,7 @@ pub struct Report {
     pub first_error: Option<String>,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for LoadReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let q = &self.latency_ms;
         let per_sample = self.bytes_sent as f64 / self.samples_acked.max(1) as f64;
@@ -228,7 +231,7 @@ mod tests {
 
     #[test]
     fn every_sample_is_counted_once() {
-        let s = Stats::default();
+        let s = LoadStats::default();
         s.acked(10, 3, 100, Duration::from_millis(1));
         s.lost(5, "gone");
         s.lost(1, "later");

@@ -20,23 +20,23 @@ struct Cli {
 }
 
 #[derive(Default)]
-struct Server {
+struct MockReceiver {
     /// Labels and timestamp of every stored sample, with its value.
     stored: Mutex<BTreeMap<(String, i64), f64>>,
     /// Number of stored samples to omit from query results.
-    forgets: usize,
+    omitted: usize,
     requests: AtomicUsize,
     /// Every n-th request fails with 503 before anything is stored; 0 disables this.
-    fail_each: usize,
+    fail_every: usize,
     refuse_all: bool,
 }
 
-async fn write(State(server): State<Arc<Server>>, headers: HeaderMap, body: Bytes) -> Response {
+async fn write(State(server): State<Arc<MockReceiver>>, headers: HeaderMap, body: Bytes) -> Response {
     let n = server.requests.fetch_add(1, Ordering::SeqCst) + 1;
     if server.refuse_all {
         return (StatusCode::BAD_REQUEST, "no such luck").into_response();
     }
-    if server.fail_each > 0 && n.is_multiple_of(server.fail_each) {
+    if server.fail_every > 0 && n.is_multiple_of(server.fail_every) {
         return (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "0")], "not now").into_response();
     }
     let text = |name: &str| headers.get(name).map(|v| v.to_str().unwrap());
@@ -55,10 +55,10 @@ async fn write(State(server): State<Arc<Server>>, headers: HeaderMap, body: Byte
 }
 
 /// Returns all stored samples of the queried target.
-async fn query(State(server): State<Arc<Server>>, body: String) -> String {
+async fn query(State(server): State<Arc<MockReceiver>>, body: String) -> String {
     let instance = body.split("%22").nth(1).unwrap().replace("%3A", ":");
     let mut found = BTreeMap::<String, Vec<(f64, String)>>::new();
-    for ((labels, t), v) in server.stored.lock().iter().skip(server.forgets) {
+    for ((labels, t), v) in server.stored.lock().iter().skip(server.omitted) {
         if labels.contains(&instance) {
             found.entry(labels.clone()).or_default().push((*t as f64 / 1e3, v.to_string()));
         }
@@ -72,30 +72,30 @@ async fn query(State(server): State<Arc<Server>>, body: String) -> String {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_can_be_verified() {
+async fn acknowledged_samples_can_be_verified() {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("acks");
     let flags = ["--series", "900", "--scrapes", "3", "--batch", "64", "--ack-log", log.to_str().unwrap()];
-    let (server, _) = against(Server::default(), &flags).await;
+    let (server, _) = run_against(MockReceiver::default(), &flags).await;
     // Simulate a second run with larger batches, and so different ranges, appending to the log.
     let t = ack_log::read(&log).unwrap().1[0].t;
     AckLog::open(&log, 1).unwrap().write(&ack_log::Ack { series: 0..900, t }).unwrap();
-    let mut said = Vec::new();
-    for forgets in [0, 2] {
+    let mut reports = Vec::new();
+    for omitted in [0, 2] {
         let stored = Mutex::new(server.stored.lock().clone());
-        let server = Arc::new(Server { stored, forgets, ..Server::default() });
+        let server = Arc::new(MockReceiver { stored, omitted, ..MockReceiver::default() });
         let router = axum::Router::new().route("/api/v1/query", axum::routing::post(query)).with_state(server);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let serving = tokio::spawn(async move { axum::serve(listener, router).await });
-        said.push(verify::verify(&reqwest::Client::new(), &url, Some("a"), &log).await.unwrap().to_string());
+        reports.push(verify::verify(&reqwest::Client::new(), &url, Some("a"), &log).await.unwrap().to_string());
         serving.abort();
     }
-    assert!(said[0].starts_with("900 series, 2700 samples, 0 missing, 0 wrong, digest "), "{said:?}");
-    assert!(said[1].starts_with("900 series, 2698 samples, 2 missing, 0 wrong") && said[1].contains("is lost"));
+    assert!(reports[0].starts_with("900 series, 2700 samples, 0 missing, 0 wrong, digest "), "{reports:?}");
+    assert!(reports[1].starts_with("900 series, 2698 samples, 2 missing, 0 wrong") && reports[1].contains("is lost"));
 }
 
-async fn against(server: Server, flags: &[&str]) -> (Arc<Server>, Report) {
+async fn run_against(server: MockReceiver, flags: &[&str]) -> (Arc<MockReceiver>, LoadReport) {
     let server = Arc::new(server);
     let router = axum::Router::new().route("/api/v1/write", axum::routing::post(write)).with_state(Arc::clone(&server));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -114,7 +114,7 @@ async fn every_acknowledged_sample_is_in_the_log_and_on_the_server() {
         let log = dir.path().join("acks");
         let flags = ["--series", "500", "--scrapes", "3", "--batch", "64", "--seed", "5", "--protocol", protocol];
         let flags = [&flags[..], &["--ack-log", log.to_str().unwrap()]].concat();
-        let (server, report) = against(Server { fail_each: 5, ..Server::default() }, &flags).await;
+        let (server, report) = run_against(MockReceiver { fail_every: 5, ..MockReceiver::default() }, &flags).await;
         assert_eq!((report.samples_acked, report.samples_lost, report.samples_rejected), (1500, 0, 0));
         assert!(report.retries > 0 && report.first_error.as_deref() == Some("503 Service Unavailable: not now"));
         let (seed, acks) = ack_log::read(&log).unwrap();
@@ -132,8 +132,11 @@ async fn every_acknowledged_sample_is_in_the_log_and_on_the_server() {
 
 #[tokio::test]
 async fn refused_samples_are_reported_as_lost() {
-    let (_, report) =
-        against(Server { refuse_all: true, ..Server::default() }, &["--series", "10", "--scrapes", "2"]).await;
+    let (_, report) = run_against(
+        MockReceiver { refuse_all: true, ..MockReceiver::default() },
+        &["--series", "10", "--scrapes", "2"],
+    )
+    .await;
     assert_eq!((report.samples_acked, report.samples_lost, report.retries), (0, 20, 0));
     assert_eq!(report.first_error.as_deref(), Some("400 Bad Request: no such luck"));
 }

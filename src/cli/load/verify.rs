@@ -15,16 +15,16 @@ use serde::Deserialize;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::ack_log::{self, Ack};
-use super::slots::Field;
+use super::slots::TargetField;
 use super::workload::Workload;
 use crate::cli::columns::printable;
 use crate::model::Labels;
 
 /// Number of targets queried concurrently.
-const AT_ONCE: usize = 4;
+const QUERY_CONCURRENCY: usize = 4;
 
 #[derive(Default)]
-pub struct Verdict {
+pub struct VerifyReport {
     /// Series with at least one acknowledged sample.
     pub series: u64,
     /// Samples returned by the server.
@@ -38,7 +38,7 @@ pub struct Verdict {
     digest: Xxh3,
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for VerifyReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { series, samples, missing, wrong, first, digest } = self;
         write!(
@@ -50,44 +50,44 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl Verdict {
-    fn note(&mut self, what: impl FnOnce() -> String) {
-        self.first.get_or_insert_with(what);
+impl VerifyReport {
+    fn record_problem(&mut self, describe: impl FnOnce() -> String) {
+        self.first.get_or_insert_with(describe);
     }
 
     /// Compares the samples of a series with the acknowledged ones. Timestamps are in milliseconds.
     fn compare(&mut self, workload: &Workload, i: u64, found: &[(i64, f64)], acked: &[&BTreeSet<i64>]) {
         let labels = || workload.labels(i);
-        let mut there = BTreeSet::new();
+        let mut present = BTreeSet::new();
         for (t, v) in found {
             self.digest.update(&t.to_le_bytes());
             self.digest.update(&v.to_le_bytes());
-            if !there.insert(*t) || v.to_bits() != workload.value(i, *t).to_bits() {
+            if !present.insert(*t) || v.to_bits() != workload.value(i, *t).to_bits() {
                 self.wrong += 1;
-                self.note(|| format!("{v} at {t} of {} is not what was sent", labels()));
+                self.record_problem(|| format!("{v} at {t} of {} is not what was sent", labels()));
             }
         }
         self.samples += found.len() as u64;
         let acked: BTreeSet<i64> = acked.iter().copied().flatten().copied().collect();
-        for t in acked.difference(&there) {
+        for t in acked.difference(&present) {
             self.missing += 1;
-            self.note(|| format!("the sample at {t} of {} is lost", labels()));
+            self.record_problem(|| format!("the sample at {t} of {} is lost", labels()));
         }
     }
 }
 
 #[derive(Deserialize)]
-struct Reply {
-    data: Data,
+struct MatrixResponse {
+    data: MatrixData,
 }
 
 #[derive(Deserialize)]
-struct Data {
-    result: Vec<Found>,
+struct MatrixData {
+    result: Vec<MatrixSeries>,
 }
 
 #[derive(Deserialize)]
-struct Found {
+struct MatrixSeries {
     metric: BTreeMap<String, String>,
     values: Vec<(f64, String)>,
 }
@@ -98,7 +98,7 @@ pub async fn verify(
     server: &str,
     tenant: Option<&str>,
     log: &Path,
-) -> anyhow::Result<Verdict> {
+) -> anyhow::Result<VerifyReport> {
     let (seed, acks) = ack_log::read(log)?;
     let (Some(first), Some(last)) = (acks.iter().map(|ack| ack.t).min(), acks.iter().map(|ack| ack.t).max()) else {
         bail!("nothing was acknowledged according to {}", log.display());
@@ -109,23 +109,28 @@ pub async fn verify(
     let mut targets = BTreeMap::<String, BTreeMap<u64, Vec<&BTreeSet<i64>>>>::new();
     for (range, times) in &acked {
         workload.visit(range.0..range.1, |i, _, target| {
-            targets.entry(target.field(Field::Instance).to_owned()).or_default().entry(i).or_default().push(times);
+            targets
+                .entry(target.field(TargetField::Instance).to_owned())
+                .or_default()
+                .entry(i)
+                .or_default()
+                .push(times);
         });
     }
-    let mut verdict = Verdict::default();
-    let asked = targets.iter().map(|(instance, series)| async move {
+    let mut report = VerifyReport::default();
+    let requests = targets.iter().map(|(instance, series)| async move {
         let query = format!("{{instance={instance:?}}}[{}ms]", last - first + 1);
-        Ok::<_, anyhow::Error>((series, ask(client, server, tenant, &query, last).await?))
+        Ok::<_, anyhow::Error>((series, fetch_samples(client, server, tenant, &query, last).await?))
     });
-    let mut answers = std::pin::pin!(stream::iter(asked).buffered(AT_ONCE));
-    while let Some((series, mut found)) = answers.try_next().await? {
+    let mut responses = std::pin::pin!(stream::iter(requests).buffered(QUERY_CONCURRENCY));
+    while let Some((series, mut found)) = responses.try_next().await? {
         for (i, acked) in series {
             let samples = found.remove(workload.labels(*i).canonical()).unwrap_or_default();
-            verdict.compare(&workload, *i, &samples, acked);
+            report.compare(&workload, *i, &samples, acked);
         }
-        verdict.series += series.len() as u64;
+        report.series += series.len() as u64;
     }
-    Ok(verdict)
+    Ok(report)
 }
 
 /// Groups acknowledged timestamps by series range.
@@ -138,7 +143,7 @@ fn by_series(acks: Vec<Ack>) -> BTreeMap<(u64, u64), BTreeSet<i64>> {
 }
 
 /// Evaluates a range selector and returns its samples by label set.
-async fn ask(
+async fn fetch_samples(
     client: &reqwest::Client,
     server: &str,
     tenant: Option<&str>,
@@ -151,12 +156,13 @@ async fn ask(
     if let Some(tenant) = tenant {
         post = post.header("X-Scope-OrgID", tenant);
     }
-    let answer = post.send().await.with_context(|| format!("requesting {url}"))?;
-    let (status, body) = (answer.status(), answer.text().await.with_context(|| format!("reading from {url}"))?);
+    let response = post.send().await.with_context(|| format!("requesting {url}"))?;
+    let (status, body) = (response.status(), response.text().await.with_context(|| format!("reading from {url}"))?);
     if !status.is_success() {
         bail!("{url} returned {status}: {}", body.chars().take(300).collect::<String>());
     }
-    let reply: Reply = serde_json::from_str(&body).with_context(|| format!("parsing the response from {url}"))?;
+    let reply: MatrixResponse =
+        serde_json::from_str(&body).with_context(|| format!("parsing the response from {url}"))?;
     let samples = |values: Vec<(f64, String)>| -> anyhow::Result<Vec<(i64, f64)>> {
         values.into_iter().map(|(seconds, v)| Ok(((seconds * 1e3).round() as i64, v.parse()?))).collect()
     };

@@ -10,37 +10,37 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::slots::{FIELDS, Field, Shape, Slot, Text, machine, service};
+use super::slots::{FIELDS, SeriesSlot, TargetField, ValuePattern, ValueTemplate, machine, service};
 use crate::model::Labels;
 
 /// Pods per machine.
-const PODS: usize = 4;
+const PODS_PER_MACHINE: usize = 4;
 /// Lifetime of a simulated process, in seconds.
-const LIFETIME: i64 = 7 * 86_400;
+const LIFETIME_SECONDS: i64 = 7 * 86_400;
 
 /// All series of a run.
 pub struct Workload {
     seed: u64,
     /// The series of one machine and its pods, each as the target's index in the block and the slot.
-    block: Vec<(u32, Slot)>,
+    block: Vec<(u32, SeriesSlot)>,
 }
 
 /// The label values of one target.
 #[derive(Default)]
-pub(super) struct Target {
+pub(super) struct TargetLabels {
     number: Option<u64>,
     fields: [String; FIELDS],
 }
 
-impl Target {
-    pub(super) fn text<'a>(&'a self, text: &'a Text) -> &'a str {
+impl TargetLabels {
+    pub(super) fn text<'a>(&'a self, text: &'a ValueTemplate) -> &'a str {
         match text {
-            Text::Fixed(text) => text,
-            Text::Of(field) => self.field(*field),
+            ValueTemplate::Fixed(text) => text,
+            ValueTemplate::Field(field) => self.field(*field),
         }
     }
 
-    pub(super) fn field(&self, field: Field) -> &str {
+    pub(super) fn field(&self, field: TargetField) -> &str {
         &self.fields[field as usize]
     }
 }
@@ -48,7 +48,7 @@ impl Target {
 impl Workload {
     pub fn new(seed: u64) -> Self {
         let mut block: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
-        for pod in 1..=PODS as u32 {
+        for pod in 1..=PODS_PER_MACHINE as u32 {
             block.extend(service().into_iter().map(|slot| (pod, slot)));
         }
         Self { seed, block }
@@ -57,7 +57,7 @@ impl Workload {
     /// Labels of series `i`.
     pub fn labels(&self, i: u64) -> Labels {
         let (slot, number) = self.slot(i);
-        let mut target = Target::default();
+        let mut target = TargetLabels::default();
         self.describe(number, &mut target);
         Labels::from_pairs(slot.labels.iter().map(|(name, text)| (*name, target.text(text))))
     }
@@ -66,27 +66,28 @@ impl Workload {
     pub fn value(&self, i: u64, t: i64) -> f64 {
         let (slot, number) = self.slot(i);
         // Series of one histogram draw the same numbers, so that its buckets are cumulative.
-        let own = self.draw(number, slot.group.into(), 0);
+        let series_hash = self.draw(number, slot.group.into(), 0);
         let noise = unit(self.draw(number, slot.group.into(), t as u64));
-        let age = (t.div_euclid(1000) + (own % LIFETIME as u64) as i64).rem_euclid(LIFETIME) as f64;
+        let age =
+            (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.
-        let events = |rate: f64| ((age + noise) * rate * (0.1 + 0.9 * unit(own.rotate_left(20)))).floor();
+        let events = |rate: f64| ((age + noise) * rate * (0.1 + 0.9 * unit(series_hash.rotate_left(20)))).floor();
         // A slow wave with a per-series period, plus noise.
-        let wave = || (age / (600.0 + 3000.0 * unit(own.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
+        let wave = || (age / (600.0 + 3000.0 * unit(series_hash.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
         match slot.shape {
-            Shape::Count(rate) => events(rate),
-            Shape::Seconds(rate) => events(100.0 * rate) / 100.0,
-            Shape::Bytes(scale) => (scale * wave() / 4096.0).floor() * 4096.0,
-            Shape::Level(scale) => (scale * wave() * 1e3).round() / 1e3,
-            Shape::Constant(value) => value,
-            Shape::Bucket { rate, share } => (events(rate) * share).floor(),
-            Shape::Sum { rate, mean } => (events(rate) * mean * 1e3).round() / 1e3,
+            ValuePattern::Count(rate) => events(rate),
+            ValuePattern::Seconds(rate) => events(100.0 * rate) / 100.0,
+            ValuePattern::Bytes(scale) => (scale * wave() / 4096.0).floor() * 4096.0,
+            ValuePattern::Level(scale) => (scale * wave() * 1e3).round() / 1e3,
+            ValuePattern::Constant(value) => value,
+            ValuePattern::Bucket { rate, share } => (events(rate) * share).floor(),
+            ValuePattern::Sum { rate, mean } => (events(rate) * mean * 1e3).round() / 1e3,
         }
     }
 
     /// Calls `each` for the series of `range` in order, with their targets.
-    pub(super) fn visit(&self, range: Range<u64>, mut each: impl FnMut(u64, &Slot, &Target)) {
-        let mut target = Target::default();
+    pub(super) fn visit(&self, range: Range<u64>, mut each: impl FnMut(u64, &SeriesSlot, &TargetLabels)) {
+        let mut target = TargetLabels::default();
         for i in range {
             let (slot, number) = self.slot(i);
             self.describe(number, &mut target);
@@ -95,14 +96,14 @@ impl Workload {
     }
 
     /// All slots of a block, for precomputed tables.
-    pub(super) fn block(&self) -> impl Iterator<Item = &Slot> {
+    pub(super) fn block(&self) -> impl Iterator<Item = &SeriesSlot> {
         self.block.iter().map(|(_, slot)| slot)
     }
 
-    fn slot(&self, i: u64) -> (&Slot, u64) {
+    fn slot(&self, i: u64) -> (&SeriesSlot, u64) {
         let (block, at) = (i / self.block.len() as u64, (i % self.block.len() as u64) as usize);
-        let (place, slot) = &self.block[at];
-        (slot, block * (PODS as u64 + 1) + u64::from(*place))
+        let (index, slot) = &self.block[at];
+        (slot, block * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
     }
 
     fn draw(&self, target: u64, group: u64, t: u64) -> u64 {
@@ -114,30 +115,30 @@ impl Workload {
     }
 
     /// Fills in the label values of target `number`, unless `target` already holds them.
-    fn describe(&self, number: u64, target: &mut Target) {
+    fn describe(&self, number: u64, target: &mut TargetLabels) {
         if target.number.replace(number) == Some(number) {
             return;
         }
         const SERVICES: [&str; 8] =
             ["checkout", "payments", "inventory-api", "search", "recommendations", "user-profile", "gateway", "mailer"];
         let hash = self.draw(number, u64::MAX, 0);
-        let machine = number / (PODS as u64 + 1);
+        let machine = number / (PODS_PER_MACHINE as u64 + 1);
         let service = SERVICES[(hash % 8) as usize];
         let [a, b, c] = [(machine >> 16) as u8, (machine >> 8) as u8, machine as u8];
-        let place = number % (PODS as u64 + 1);
-        let mut set = |field: Field, text: std::fmt::Arguments<'_>| {
+        let index = number % (PODS_PER_MACHINE as u64 + 1);
+        let mut set = |field: TargetField, text: std::fmt::Arguments<'_>| {
             let into = &mut target.fields[field as usize];
             into.clear();
             // Writing into a string does not fail.
             let _ = into.write_fmt(text);
         };
-        set(Field::Cluster, format_args!("prod-{}", machine % 3));
-        set(Field::Instance, format_args!("10.{a}.{b}.{c}:{}", 9100 + place));
-        set(Field::Namespace, format_args!("team-{}", hash % 8));
-        set(Field::Node, format_args!("ip-10-{a}-{b}-{c}.eu-central-1.compute.internal"));
-        set(Field::Pod, format_args!("{service}-{:08x}-{:05x}", (hash >> 32) as u32, number & 0xf_ffff));
-        set(Field::Region, format_args!("eu-central-{}", machine % 3));
-        set(Field::Service, format_args!("{service}"));
+        set(TargetField::Cluster, format_args!("prod-{}", machine % 3));
+        set(TargetField::Instance, format_args!("10.{a}.{b}.{c}:{}", 9100 + index));
+        set(TargetField::Namespace, format_args!("team-{}", hash % 8));
+        set(TargetField::Node, format_args!("ip-10-{a}-{b}-{c}.eu-central-1.compute.internal"));
+        set(TargetField::Pod, format_args!("{service}-{:08x}-{:05x}", (hash >> 32) as u32, number & 0xf_ffff));
+        set(TargetField::Region, format_args!("eu-central-{}", machine % 3));
+        set(TargetField::Service, format_args!("{service}"));
     }
 }
 

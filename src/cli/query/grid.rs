@@ -4,26 +4,26 @@
 
 use std::collections::BTreeMap;
 
-use super::answer::{Answer, Series};
+use super::answer::{ParsedResult, TextSeries};
 use super::when;
 use crate::cli::columns::{aligned, printable};
 
 /// Formats an aligned table. An instant result has a row per series and a column per label. A range result has a row
 /// per step and a column per series, split into blocks that fit `width`.
-pub(super) fn table(answer: &Answer, width: usize) -> String {
-    if answer.series.is_empty() {
+pub(super) fn table(result: &ParsedResult, width: usize) -> String {
+    if result.series.is_empty() {
         return "no series\n".to_owned();
     }
-    if answer.ranged { ranged(answer, width) } else { instant(answer) }
+    if result.ranged { ranged(result, width) } else { instant(result) }
 }
 
-fn instant(answer: &Answer) -> String {
-    let names = answer.label_names();
+fn instant(result: &ParsedResult) -> String {
+    let names = result.label_names();
     let mut rows = vec![
         names.iter().map(|n| if *n == "__name__" { "METRIC".to_owned() } else { (*n).to_owned() }).collect::<Vec<_>>(),
     ];
     rows[0].push("VALUE".to_owned());
-    for series in &answer.series {
+    for series in &result.series {
         let mut row: Vec<String> = names.iter().map(|name| label(series, name).to_owned()).collect();
         row.push(series.points.last().map_or(String::new(), |p| p.value.clone()));
         rows.push(row);
@@ -31,18 +31,18 @@ fn instant(answer: &Answer) -> String {
     aligned(&rows)
 }
 
-fn ranged(answer: &Answer, width: usize) -> String {
+fn ranged(result: &ParsedResult, width: usize) -> String {
     let mut out = String::new();
-    for (at, series) in answer.series.iter().enumerate() {
+    for (at, series) in result.series.iter().enumerate() {
         out.push_str(&format!("{:>4}  {}\n", format!("#{}", at + 1), series.name()));
     }
     // Keyed by milliseconds, because seconds are floats.
     let mut steps: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
-    for (at, series) in answer.series.iter().enumerate() {
+    for (at, series) in result.series.iter().enumerate() {
         for point in &series.points {
             let row = steps
                 .entry((point.seconds * 1000.0).round() as i64)
-                .or_insert_with(|| vec!["–"; answer.series.len()]);
+                .or_insert_with(|| vec!["–"; result.series.len()]);
             row[at] = &point.value;
         }
     }
@@ -51,9 +51,9 @@ fn ranged(answer: &Answer, width: usize) -> String {
         values.max().unwrap_or(0).max(format!("#{}", at + 1).len()) + 2
     };
     let (mut from, time_width) = (0, 25);
-    while from < answer.series.len() {
+    while from < result.series.len() {
         let (mut to, mut used) = (from, time_width);
-        while to < answer.series.len() && (to == from || used + widest(to) <= width) {
+        while to < result.series.len() && (to == from || used + widest(to) <= width) {
             used += widest(to);
             to += 1;
         }
@@ -72,15 +72,15 @@ fn ranged(answer: &Answer, width: usize) -> String {
 }
 
 /// `time,value,<labels…>`, a line per sample; times are Unix seconds.
-pub(super) fn csv(answer: &Answer) -> String {
-    let names = answer.label_names();
+pub(super) fn csv(result: &ParsedResult) -> String {
+    let names = result.label_names();
     let mut out = String::from("time,value");
     for name in &names {
         out.push(',');
         out.push_str(&field(name));
     }
     out.push('\n');
-    for series in &answer.series {
+    for series in &result.series {
         let labels: String = names.iter().map(|name| format!(",{}", field(label(series, name)))).collect();
         for point in &series.points {
             out.push_str(&format!("{},{}{labels}\n", point.seconds, field(&point.value)));
@@ -89,7 +89,7 @@ pub(super) fn csv(answer: &Answer) -> String {
     out
 }
 
-fn label<'s>(series: &'s Series, name: &str) -> &'s str {
+fn label<'s>(series: &'s TextSeries, name: &str) -> &'s str {
     series.labels.iter().find(|(n, _)| n == name).map_or("", |(_, value)| value)
 }
 

@@ -6,13 +6,13 @@
 
 use anyhow::bail;
 
-use super::answer::Answer;
+use super::answer::ParsedResult;
 use super::{Screen, when};
 
 /// Height of the plot in rows of four dots each.
 const ROWS: usize = 16;
 /// Further series are counted but not drawn.
-const MOST_SERIES: usize = 10;
+const MAX_SERIES: usize = 10;
 /// ANSI foreground colours that are distinguishable on dark and light backgrounds.
 const COLOURS: [u8; 6] = [36, 33, 32, 35, 34, 31];
 
@@ -24,11 +24,11 @@ struct Scene {
 }
 
 /// Plots the result of a range query.
-pub(super) fn draw(answer: &Answer, screen: Screen) -> anyhow::Result<String> {
-    if !answer.ranged {
+pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<String> {
+    if !result.ranged {
         bail!("only range queries can be plotted: pass --start, or omit --time");
     }
-    let Some(scene) = Scene::of(answer) else {
+    let Some(scene) = Scene::of(result) else {
         return Ok("nothing to draw: no series with finite values\n".to_owned());
     };
     let labels: Vec<String> =
@@ -50,28 +50,28 @@ pub(super) fn draw(answer: &Answer, screen: Screen) -> anyhow::Result<String> {
     let gap = columns.saturating_sub(from.len() + to.len());
     let times = if gap > 0 { format!("{from}{}{to}", " ".repeat(gap)) } else { from };
     out.push_str(&format!("{:margin$}  {times}\n", ""));
-    legend(&mut out, answer, screen);
+    legend(&mut out, result, screen);
     Ok(out)
 }
 
-fn legend(out: &mut String, answer: &Answer, screen: Screen) {
-    for (at, series) in answer.series.iter().take(MOST_SERIES).enumerate() {
+fn legend(out: &mut String, result: &ParsedResult, screen: Screen) {
+    for (at, series) in result.series.iter().take(MAX_SERIES).enumerate() {
         let name: String = series.name().chars().take(screen.width.saturating_sub(4)).collect();
         let mark = if screen.colour { "━━".to_owned() } else { format!("{} ", letter(at)) };
         out.push_str(&format!("{} {name}\n", coloured(&mark, at, screen.colour)));
     }
-    if answer.series.len() > MOST_SERIES {
-        out.push_str(&format!("… and {} more series, not drawn\n", answer.series.len() - MOST_SERIES));
+    if result.series.len() > MAX_SERIES {
+        out.push_str(&format!("… and {} more series, not drawn\n", result.series.len() - MAX_SERIES));
     }
 }
 
 impl Scene {
-    fn of(answer: &Answer) -> Option<Self> {
+    fn of(result: &ParsedResult) -> Option<Self> {
         let finite = |text: &String| text.parse::<f64>().ok().filter(|v| v.is_finite());
-        let lines: Vec<Vec<(f64, f64)>> = answer
+        let lines: Vec<Vec<(f64, f64)>> = result
             .series
             .iter()
-            .take(MOST_SERIES)
+            .take(MAX_SERIES)
             .map(|s| s.points.iter().filter_map(|p| Some((p.seconds, finite(&p.value)?))).collect())
             .collect();
         let span = |pick: fn(&(f64, f64)) -> f64| {
@@ -85,15 +85,15 @@ impl Scene {
     }
 
     fn paint(&self, columns: usize, braille: bool) -> Canvas {
-        let mut canvas = Canvas { columns, braille, cells: vec![Cell::default(); columns * ROWS] };
-        let place = |v: f64, (lo, hi): (f64, f64), dots: usize| {
+        let mut canvas = Canvas { columns, braille, cells: vec![CanvasCell::default(); columns * ROWS] };
+        let scale = |v: f64, (lo, hi): (f64, f64), dots: usize| {
             let share = if hi > lo { (v / 2.0 - lo / 2.0) / (hi / 2.0 - lo / 2.0) } else { 0.5 };
             (share * (dots - 1) as f64).round().clamp(0.0, (dots - 1) as f64)
         };
         for (at, line) in self.lines.iter().enumerate() {
             let mut last = None;
             for (x, y) in line {
-                let dot = (place(*x, self.x, columns * 2), (ROWS * 4 - 1) as f64 - place(*y, self.y, ROWS * 4));
+                let dot = (scale(*x, self.x, columns * 2), (ROWS * 4 - 1) as f64 - scale(*y, self.y, ROWS * 4));
                 canvas.line(last.unwrap_or(dot), dot, at);
                 last = Some(dot);
             }
@@ -104,7 +104,7 @@ impl Scene {
 
 /// One character: eight dots, and the series that touched it last.
 #[derive(Debug, Clone, Copy, Default)]
-struct Cell {
+struct CanvasCell {
     dots: u8,
     series: usize,
     letter: bool,
@@ -114,7 +114,7 @@ struct Canvas {
     columns: usize,
     /// Whether to draw braille dots instead of letters.
     braille: bool,
-    cells: Vec<Cell>,
+    cells: Vec<CanvasCell>,
 }
 
 impl Canvas {
@@ -139,7 +139,7 @@ impl Canvas {
     }
 }
 
-fn push_cells(out: &mut String, cells: &[Cell], colour: bool) {
+fn push_cells(out: &mut String, cells: &[CanvasCell], colour: bool) {
     let end = cells.iter().rposition(|cell| cell.dots != 0).map_or(0, |at| at + 1);
     for cell in &cells[..end] {
         match cell.dots {

@@ -15,22 +15,22 @@ fn args(line: &[&str]) -> Args {
     <Line as clap::Parser>::parse_from(std::iter::once(&"query").chain(line)).args
 }
 
-fn form(request: &Request, name: &str) -> Option<String> {
+fn form(request: &QueryForm, name: &str) -> Option<String> {
     request.form.iter().find(|(n, _)| *n == name).map(|(_, text)| text.clone())
 }
 
-fn answer(data: serde_json::Value) -> Answer {
-    Answer::from_data(&data).unwrap()
+fn answer(data: serde_json::Value) -> ParsedResult {
+    ParsedResult::from_data(&data).unwrap()
 }
 
-fn vector() -> Answer {
+fn vector() -> ParsedResult {
     answer(json!({"resultType": "vector", "result": [
         {"metric": {"__name__": "up", "job": "node", "instance": "a:9100"}, "value": [1780000000, "1"]},
         {"metric": {"__name__": "up", "job": "say \"hi\", x"}, "value": [1780000000.5, "0.25"]},
     ]}))
 }
 
-fn matrix(series: usize) -> Answer {
+fn matrix(series: usize) -> ParsedResult {
     let rows: Vec<_> = (0..series)
         .map(|s| {
             let values: Vec<_> =
@@ -42,13 +42,13 @@ fn matrix(series: usize) -> Answer {
 }
 
 #[test]
-fn asks_at_an_instant_unless_a_range_is_given() {
-    let request = Request::new(&args(&["up"]), NOW).unwrap();
+fn sends_an_instant_query_unless_a_range_is_given() {
+    let request = QueryForm::new(&args(&["up"]), NOW).unwrap();
     assert_eq!((request.path, form(&request, "time")), ("query", Some("1780000000.000".into())));
-    let request = Request::new(&args(&["--time", "-1m", "up"]), NOW).unwrap();
+    let request = QueryForm::new(&args(&["--time", "-1m", "up"]), NOW).unwrap();
     assert_eq!((request.path, form(&request, "time")), ("query", Some("1779999940.000".into())));
     for line in [&["--start", "-1h", "up"][..], &["--format", "plot", "up"], &["--step", "30s", "up"]] {
-        let request = Request::new(&args(line), NOW).unwrap();
+        let request = QueryForm::new(&args(line), NOW).unwrap();
         assert_eq!(request.path, "query_range");
         assert_eq!(form(&request, "start"), Some("1779996400.000".into()), "{line:?}");
         assert_eq!(form(&request, "end"), Some("1780000000.000".into()));
@@ -57,9 +57,9 @@ fn asks_at_an_instant_unless_a_range_is_given() {
 }
 
 #[test]
-fn refuses_what_cannot_be_asked() {
+fn rejects_invalid_ranges_and_steps() {
     for line in [&["--end", "-2h", "--start", "-1h", "up"][..], &["--step", "0", "up"], &["--start", "soon", "up"]] {
-        assert!(Request::new(&args(line), NOW).is_err(), "{line:?}");
+        assert!(QueryForm::new(&args(line), NOW).is_err(), "{line:?}");
     }
 }
 
@@ -71,7 +71,7 @@ fn errors_and_warnings_of_the_server_are_readable() {
     assert!(answer::parse(b"<html>").is_err());
     let reply = answer::parse(br#"{"status":"success","data":{},"warnings":["w"],"infos":["i"]}"#).unwrap();
     assert_eq!((reply.warnings, reply.infos), (vec!["w".to_owned()], vec!["i".to_owned()]));
-    assert!(Answer::from_data(&json!({"resultType": "tensor"})).is_err());
+    assert!(ParsedResult::from_data(&json!({"resultType": "tensor"})).is_err());
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn csv_quotes_and_keeps_values_as_written() {
 }
 
 #[test]
-fn labels_are_text_wherever_they_are_shown() {
+fn labels_are_escaped_in_tables_csv_and_plots() {
     let series =
         |labels: serde_json::Value| json!({"metric": labels, "value": [1, "-2.5"], "values": [[1, "-2.5"], [2, "3"]]});
     let of = |kind: &str| {

@@ -5,14 +5,14 @@ use anyhow::{Context, anyhow};
 use crate::model::time::parse_duration_ms;
 
 /// Maximum number of steps in a range query without `--step`.
-const STEPS: i64 = 120;
+const MAX_DEFAULT_STEPS: i64 = 120;
 
 /// Parses `now`, `-1h`, `now-1h`, `now+5m`, RFC 3339 or Unix seconds into Unix milliseconds.
 pub(crate) fn parse_ms(text: &str, now_ms: i64) -> anyhow::Result<i64> {
-    let wrong = || anyhow!("expected now, -1h, 2026-06-01T12:00:00Z or Unix seconds, got {text:?}");
+    let invalid = || anyhow!("expected now, -1h, 2026-06-01T12:00:00Z or Unix seconds, got {text:?}");
     let relative = text.strip_prefix("now").unwrap_or(text);
     if relative.is_empty() {
-        return if text.is_empty() { Err(wrong()) } else { Ok(now_ms) };
+        return if text.is_empty() { Err(invalid()) } else { Ok(now_ms) };
     }
     if let Some((sign, distance)) = match relative.as_bytes()[0] {
         b'-' => Some((-1, &relative[1..])),
@@ -24,10 +24,10 @@ pub(crate) fn parse_ms(text: &str, now_ms: i64) -> anyhow::Result<i64> {
     }
     if let Ok(seconds) = text.parse::<f64>() {
         let ms = (seconds * 1000.0).round();
-        return if ms.abs() < 9e15 { Ok(ms as i64) } else { Err(wrong()) };
+        return if ms.abs() < 9e15 { Ok(ms as i64) } else { Err(invalid()) };
     }
-    let moment: jiff::Timestamp = text.parse().map_err(|_| wrong())?;
-    Ok(moment.as_millisecond())
+    let timestamp: jiff::Timestamp = text.parse().map_err(|_| invalid())?;
+    Ok(timestamp.as_millisecond())
 }
 
 /// Parses a duration such as `30s`, or a number of seconds, into milliseconds.
@@ -46,16 +46,16 @@ pub(crate) fn seconds(ms: i64) -> String {
 /// Returns a round step that divides the range into at most [`MAX_DEFAULT_STEPS`] steps.
 pub(super) fn nice_step_ms(range_ms: i64) -> i64 {
     const NICE_S: [i64; 14] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200];
-    let least = range_ms / STEPS;
-    let nice = NICE_S.iter().map(|s| s * 1000).find(|ms| *ms >= least);
-    nice.unwrap_or_else(|| (least / 7_200_000 + 1) * 7_200_000)
+    let min_step = range_ms / MAX_DEFAULT_STEPS;
+    let nice = NICE_S.iter().map(|s| s * 1000).find(|ms| *ms >= min_step);
+    nice.unwrap_or_else(|| (min_step / 7_200_000 + 1) * 7_200_000)
 }
 
 /// Formats a UTC time as `2026-06-01 12:00:00`, with milliseconds if they are non-zero.
 pub(super) fn show(seconds: f64) -> String {
     let ms = (seconds * 1000.0).round() as i64;
     match jiff::Timestamp::from_millisecond(ms) {
-        Ok(moment) => moment.to_string().replace('T', " ").trim_end_matches('Z').to_owned(),
+        Ok(timestamp) => timestamp.to_string().replace('T', " ").trim_end_matches('Z').to_owned(),
         Err(_) => seconds.to_string(),
     }
 }
@@ -67,7 +67,7 @@ mod tests {
     const NOW: i64 = 1_780_000_000_000;
 
     #[test]
-    fn reads_moments_as_people_type_them() {
+    fn parses_relative_and_absolute_times() {
         for (text, ms) in [
             ("now", NOW),
             ("-1h", NOW - 3_600_000),
@@ -90,12 +90,12 @@ mod tests {
         assert_eq!(nice_step_ms(3_600_000), 30_000);
         assert_eq!(nice_step_ms(0), 1000);
         for range in [1, 60_000, 86_400_000, 365 * 86_400_000] {
-            assert!(range / nice_step_ms(range) <= STEPS, "{range}");
+            assert!(range / nice_step_ms(range) <= MAX_DEFAULT_STEPS, "{range}");
         }
     }
 
     #[test]
-    fn writes_moments_and_seconds() {
+    fn formats_times_and_seconds() {
         assert_eq!(show(1_780_000_000.0), "2026-05-28 20:26:40");
         assert_eq!(show(1_780_000_000.25), "2026-05-28 20:26:40.25");
         assert_eq!(seconds(-1_500), "-1.500");

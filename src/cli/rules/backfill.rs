@@ -19,39 +19,39 @@ use crate::cli::query::when;
 use crate::cli::server::client;
 use crate::env::{Clock, SystemClock};
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the job and waits for it to finish.
 pub fn backfill(args: &BackfillArgs) -> ExitCode {
     finish(run(async {
         let now_ms = SystemClock::new().now_ms();
-        let moment = |flag: &str, text: &String| {
+        let parse_time = |flag: &str, text: &String| {
             when::parse_ms(text, now_ms).map(when::seconds).with_context(|| format!("--{flag}"))
         };
         let parameters = [
-            ("start", Some(moment("start", &args.start)?)),
-            ("end", args.end.as_ref().map(|end| moment("end", end)).transpose()?),
+            ("start", Some(parse_time("start", &args.start)?)),
+            ("end", args.end.as_ref().map(|end| parse_time("end", end)).transpose()?),
             ("namespace", args.namespace.clone()),
             ("group", args.group.clone()),
         ];
         let given = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
         let given = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
-        let begun = ask(args, Method::POST, &given.collect::<Vec<_>>().join("&")).await?;
-        let (id, mut shown) = (begun["id"].clone(), String::new());
-        eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), begun["rules"]);
+        let started = send_request(args, Method::POST, &given.collect::<Vec<_>>().join("&")).await?;
+        let (id, mut shown) = (started["id"].clone(), String::new());
+        eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), started["rules"]);
         loop {
-            let jobs = ask(args, Method::GET, "").await?;
+            let jobs = send_request(args, Method::GET, "").await?;
             let job = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == id));
             let job = job.context("the node restarted and lost the job: run this command again")?;
             match text(&job["state"]) {
                 "waiting" | "running" => {}
                 "done" => {
                     println!("{} samples stored, {} refused", job["samples"], job["refused"]);
-                    if let Some(why) = job["failure"].as_str() {
+                    if let Some(reason) = job["failure"].as_str() {
                         eprintln!(
                             "{} evaluations failed and produced no samples; last error: {}",
                             job["failed"],
-                            printable(why)
+                            printable(reason)
                         );
                     }
                     return Ok(ExitCode::SUCCESS);
@@ -64,7 +64,7 @@ pub fn backfill(args: &BackfillArgs) -> ExitCode {
                 eprintln!("{line}");
                 shown = line;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }))
 }
@@ -73,17 +73,17 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-async fn ask(args: &BackfillArgs, method: Method, query: &str) -> anyhow::Result<Value> {
+async fn send_request(args: &BackfillArgs, method: Method, query: &str) -> anyhow::Result<Value> {
     let url = format!("{}/api/v1/backfills?{query}", args.server.url.trim_end_matches('/'));
     let mut request = client(&args.server.url)?.build()?.request(method, &url);
     if let Some(tenant) = &args.server.tenant {
         request = request.header("X-Scope-OrgID", tenant);
     }
-    let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
-    let (status, body) = (answer.status(), answer.text().await?);
-    let mut answer: Value = serde_json::from_str(&body).unwrap_or_default();
+    let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+    let (status, body) = (response.status(), response.text().await?);
+    let mut response: Value = serde_json::from_str(&body).unwrap_or_default();
     if !status.is_success() {
-        bail!("{url} returned {status}: {}", printable(answer["error"].as_str().unwrap_or(&body)));
+        bail!("{url} returned {status}: {}", printable(response["error"].as_str().unwrap_or(&body)));
     }
-    Ok(answer["data"].take())
+    Ok(response["data"].take())
 }

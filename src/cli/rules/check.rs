@@ -29,22 +29,22 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         };
         let checked = text.map_err(|e| e.to_string()).and_then(|text| read(&text, options));
         match checked {
-            Err(why) => {
+            Err(error) => {
                 has_errors = true;
                 eprintln!("  FAILED:");
-                why.lines().for_each(|line| eprintln!("{}: {}", printable(&name), printable(line)));
+                error.lines().for_each(|line| eprintln!("{}: {}", printable(&name), printable(line)));
             }
             Ok(file) => {
                 if file.has_more_documents {
                     eprintln!("  warning: only the first YAML document of the file is read");
                 }
-                let twice = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
-                if twice.is_empty() {
+                let repeated = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
+                if repeated.is_empty() {
                     let rules: usize = file.groups.iter().map(|group| group.rules.len()).sum();
                     println!("  SUCCESS: {rules} rules found");
                 } else {
                     has_findings = true;
-                    eprintln!("  FAILED:\nlint error {}", explain(&twice));
+                    eprintln!("  FAILED:\nlint error {}", explain(&repeated));
                 }
             }
         }
@@ -57,11 +57,11 @@ pub fn run(args: &CheckArgs) -> ExitCode {
     }
 }
 
-type Identity = (String, BTreeMap<String, String>);
+type NameAndLabels = (String, BTreeMap<String, String>);
 
 /// Returns the name and labels of each rule that duplicates another.
-fn duplicates(file: &RuleFile) -> Vec<Identity> {
-    let mut seen: BTreeMap<Identity, usize> = BTreeMap::new();
+fn duplicates(file: &RuleFile) -> Vec<NameAndLabels> {
+    let mut seen: BTreeMap<NameAndLabels, usize> = BTreeMap::new();
     for (group, rule) in file.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule))) {
         let mut labels = group.labels.clone();
         labels.extend(rule.labels.clone());
@@ -70,9 +70,9 @@ fn duplicates(file: &RuleFile) -> Vec<Identity> {
     seen.into_iter().flat_map(|(identity, count)| std::iter::repeat_n(identity, count - 1)).collect()
 }
 
-fn explain(twice: &[Identity]) -> String {
-    let mut text = format!("{} duplicate rule(s) found.\n", twice.len());
-    for (name, labels) in twice {
+fn explain(repeated: &[NameAndLabels]) -> String {
+    let mut text = format!("{} duplicate rule(s) found.\n", repeated.len());
+    for (name, labels) in repeated {
         text += &format!("Metric: {}\nLabel(s):\n", printable(name));
         labels.iter().for_each(|(name, value)| text += &format!("\t{}: {}\n", printable(name), printable(value)));
     }

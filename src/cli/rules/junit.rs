@@ -2,24 +2,24 @@
 
 /// The tests of a file.
 #[derive(Debug, Default)]
-pub struct Suite {
+pub struct JunitSuite {
     /// The tests, in file order.
-    pub cases: Vec<Case>,
+    pub cases: Vec<JunitCase>,
     /// The error that prevented the tests from running.
     pub error: Option<String>,
 }
 
 #[derive(Debug)]
-pub struct Case {
+pub struct JunitCase {
     /// Empty for an unnamed test.
     pub name: String,
     pub failures: Vec<String>,
 }
 
-impl Suite {
+impl JunitSuite {
     /// A suite for a file that could not be loaded.
-    pub fn broken(why: String) -> Self {
-        Self { cases: Vec::new(), error: Some(why) }
+    pub fn broken(message: String) -> Self {
+        Self { cases: Vec::new(), error: Some(message) }
     }
 
     /// All test failures, and the suite's error if it has one.
@@ -46,7 +46,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Builds the XML report for all files.
-pub fn xml(suites: &[(String, Suite)]) -> String {
+pub fn xml(suites: &[(String, JunitSuite)]) -> String {
     let mut out = String::from("<testsuites>\n");
     for (name, suite) in suites {
         let (tests, errors) = (suite.cases.len(), u8::from(suite.error.is_some()));
@@ -57,11 +57,11 @@ pub fn xml(suites: &[(String, Suite)]) -> String {
         );
         for case in &suite.cases {
             out += &format!("    <testcase name=\"{}\">", escaped(&case.name));
-            case.failures.iter().for_each(|why| out += &format!("<failure>{}</failure>", escaped(why)));
+            case.failures.iter().for_each(|message| out += &format!("<failure>{}</failure>", escaped(message)));
             out += "</testcase>\n";
         }
-        if let Some(why) = &suite.error {
-            out += &format!("    <testcase name=\"{name}\"><error>{}</error></testcase>\n", escaped(why));
+        if let Some(message) = &suite.error {
+            out += &format!("    <testcase name=\"{name}\"><error>{}</error></testcase>\n", escaped(message));
         }
         out += "  </testsuite>\n";
     }
@@ -73,9 +73,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_of_tests_stays_text() {
-        let cases = vec![Case { name: "a < \"b\"".into(), failures: vec!["x & y\u{1b}".into()] }];
-        let text = xml(&[("t.yml".into(), Suite { cases, error: None }), ("u.yml".into(), Suite::broken("no".into()))]);
+    fn names_and_failures_are_escaped() {
+        let cases = vec![JunitCase { name: "a < \"b\"".into(), failures: vec!["x & y\u{1b}".into()] }];
+        let text = xml(&[
+            ("t.yml".into(), JunitSuite { cases, error: None }),
+            ("u.yml".into(), JunitSuite::broken("no".into())),
+        ]);
         assert!(text.contains("<testcase name=\"a &lt; &#34;b&#34;\"><failure>x &amp; y\u{fffd}</failure></testcase>"));
         assert!(
             text.contains("tests=\"1\" failures=\"1\" errors=\"0\"") && text.contains("<error>no</error>"),

@@ -17,14 +17,14 @@ use crate::cli::columns::printable;
 use crate::cli::server::client;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, Group, read, read_group};
-use crate::rules::written::WrittenGroup;
+use crate::rules::written::SerializedGroup;
 
 /// Groups by namespace and name.
-type Groups = BTreeMap<(String, String), Group>;
+type GroupsByName = BTreeMap<(String, String), Group>;
 
 fn options() -> FileOptions {
     // Accept experimental syntax here; the cluster checks whether it is enabled.
-    FileOptions { knows_mimir: true, parse: ParseOptions::all(), ..FileOptions::default() }
+    FileOptions { allows_mimir_fields: true, parse: ParseOptions::all(), ..FileOptions::default() }
 }
 
 pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
@@ -37,7 +37,7 @@ pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 /// Shows the groups of a cluster.
 pub fn list(args: &ServerArgs) -> ExitCode {
     finish(run(async {
-        for ((namespace, name), group) in Server::new(args)?.groups().await? {
+        for ((namespace, name), group) in RulesClient::new(args)?.groups().await? {
             println!("{}/{}: {} rules", printable(&namespace), printable(&name), group.rules.len());
         }
         Ok(ExitCode::SUCCESS)
@@ -45,22 +45,22 @@ pub fn list(args: &ServerArgs) -> ExitCode {
 }
 
 /// Syncs the cluster's rule groups with the files, or only prints the changes.
-pub fn sync(args: &SyncArgs, only_shows: bool) -> ExitCode {
+pub fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
     finish(run(async {
-        let (server, (namespaces, wanted)) = (Server::new(&args.server)?, groups_of(args)?);
-        let mut there = server.groups().await?;
-        there.retain(|(namespace, _), _| args.all_namespaces || namespaces.contains(namespace));
+        let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, groups_of(args)?);
+        let mut existing = server.groups().await?;
+        existing.retain(|(namespace, _), _| args.all_namespaces || namespaces.contains(namespace));
         let (mut changes, mut refused) = (0, 0);
-        for (key, group) in wanted.iter().filter(|(key, group)| there.get(key) != Some(group)) {
+        for (key, group) in desired.iter().filter(|(key, group)| existing.get(key) != Some(group)) {
             let name = format!("{}/{}", printable(&key.0), printable(&key.1));
-            if !only_shows && let Err(why) = server.set(&key.0, group).await {
-                let Refused(why) = why.downcast()?;
-                eprintln!("{name}: {why}");
+            if !dry_run && let Err(reason) = server.set(&key.0, group).await {
+                let RequestRejected(reason) = reason.downcast()?;
+                eprintln!("{name}: {reason}");
                 refused += 1;
                 continue;
             }
             changes += 1;
-            match there.get(key) {
+            match existing.get(key) {
                 Some(other) => {
                     println!("~ {name}");
                     show_difference(other, group)?;
@@ -68,19 +68,19 @@ pub fn sync(args: &SyncArgs, only_shows: bool) -> ExitCode {
                 None => println!("+ {name}"),
             }
         }
-        let gone: Vec<_> = there.keys().filter(|key| !wanted.contains_key(key)).collect();
+        let obsolete: Vec<_> = existing.keys().filter(|key| !desired.contains_key(key)).collect();
         if refused > 0 {
             // A rejected group may be one of these under a new name.
-            bail!("{refused} groups were rejected, so {} groups that are in no file were not deleted", gone.len());
+            bail!("{refused} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
         }
-        for key in gone {
-            if !only_shows {
-                server.ask(Method::DELETE, &[&key.0, &key.1], None).await?;
+        for key in obsolete {
+            if !dry_run {
+                server.request(Method::DELETE, &[&key.0, &key.1], None).await?;
             }
             changes += 1;
             println!("- {}/{}", printable(&key.0), printable(&key.1));
         }
-        Ok(if only_shows && changes > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        Ok(if dry_run && changes > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }))
 }
 
@@ -91,7 +91,7 @@ pub(super) fn run(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyho
 
 /// Prints the lines that only one of two groups has.
 fn show_difference(before: &Group, after: &Group) -> anyhow::Result<()> {
-    let [before, after] = [before, after].map(|group| serde_saphyr::to_string(&WrittenGroup::from(group)));
+    let [before, after] = [before, after].map(|group| serde_saphyr::to_string(&SerializedGroup::from(group)));
     let (before, after) = (before?, after?);
     for (sign, lines, others) in [('-', &before, &after), ('+', &after, &before)] {
         let only = lines.lines().filter(|line| !others.lines().any(|other| other == *line));
@@ -101,13 +101,13 @@ fn show_difference(before: &Group, after: &Group) -> anyhow::Result<()> {
 }
 
 /// Reads the files and returns their namespaces and groups.
-fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, Groups)> {
-    let (mut namespaces, mut groups) = (BTreeSet::new(), Groups::new());
+fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, GroupsByName)> {
+    let (mut namespaces, mut groups) = (BTreeSet::new(), GroupsByName::new());
     for path in &args.files {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let file = read(&text, options()).map_err(|why| anyhow::anyhow!("{}: {why}", path.display()))?;
-        let own_name = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let namespace = file.namespace.unwrap_or_else(own_name);
+        let file = read(&text, options()).map_err(|reason| anyhow::anyhow!("{}: {reason}", path.display()))?;
+        let file_stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let namespace = file.namespace.unwrap_or_else(file_stem);
         namespaces.insert(namespace.clone());
         for group in file.groups {
             if group.rules.is_empty() {
@@ -115,8 +115,8 @@ fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, Groups)> {
                 continue;
             }
             let key = (namespace.clone(), group.name.clone());
-            if let Some(twice) = groups.insert(key, group) {
-                bail!("{}: another file has a group {:?} in this namespace", path.display(), twice.name);
+            if let Some(duplicate) = groups.insert(key, group) {
+                bail!("{}: another file has a group {:?} in this namespace", path.display(), duplicate.name);
             }
         }
     }
@@ -126,20 +126,20 @@ fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, Groups)> {
 /// The cluster rejected a request as invalid (400 or 422).
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(String);
+struct RequestRejected(String);
 
-struct Server<'a> {
+struct RulesClient<'a> {
     args: &'a ServerArgs,
     client: reqwest::Client,
 }
 
-impl<'a> Server<'a> {
+impl<'a> RulesClient<'a> {
     fn new(args: &'a ServerArgs) -> anyhow::Result<Self> {
         Ok(Self { args, client: client(&args.url)?.build()? })
     }
 
     /// Sends a request and returns the response body, or `None` on 404.
-    async fn ask(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
+    async fn request(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
         let mut url = format!("{}/prometheus/config/v1/rules", self.args.url.trim_end_matches('/'));
         for part in path {
             url.push('/');
@@ -152,31 +152,31 @@ impl<'a> Server<'a> {
         if let Some(body) = body {
             request = request.header("Content-Type", "application/yaml").body(body);
         }
-        let answer = request.send().await.with_context(|| format!("requesting {url}"))?;
-        let (status, text) = (answer.status(), answer.text().await?);
+        let response = request.send().await.with_context(|| format!("requesting {url}"))?;
+        let (status, text) = (response.status(), response.text().await?);
         match status {
             StatusCode::NOT_FOUND => Ok(None),
             status if status.is_success() => Ok(Some(text)),
             status => {
-                let why = format!("{url} returned {status}: {}", printable(&text));
+                let reason = format!("{url} returned {status}: {}", printable(&text));
                 let is_refused = matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
-                Err(if is_refused { Refused(why).into() } else { anyhow::Error::msg(why) })
+                Err(if is_refused { RequestRejected(reason).into() } else { anyhow::Error::msg(reason) })
             }
         }
     }
 
     /// Creates or replaces a group.
     async fn set(&self, namespace: &str, group: &Group) -> anyhow::Result<()> {
-        let body = serde_json::to_string(&WrittenGroup::from(group))?;
-        self.ask(Method::POST, &[namespace], Some(body)).await.map(drop)
+        let body = serde_json::to_string(&SerializedGroup::from(group))?;
+        self.request(Method::POST, &[namespace], Some(body)).await.map(drop)
     }
 
     /// Fetches the groups set through the API.
-    async fn groups(&self) -> anyhow::Result<Groups> {
-        let Some(text) = self.ask(Method::GET, &[], None).await? else { return Ok(Groups::new()) };
+    async fn groups(&self) -> anyhow::Result<GroupsByName> {
+        let Some(text) = self.request(Method::GET, &[], None).await? else { return Ok(GroupsByName::new()) };
         let all: BTreeMap<String, Vec<serde_json::Value>> =
             serde_saphyr::from_str(&text).context("read the groups of the cluster")?;
-        let mut groups = Groups::new();
+        let mut groups = GroupsByName::new();
         for (namespace, found) in all {
             for group in found {
                 // JSON is valid YAML.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use super::super::columns::printable;
 use super::TestArgs;
-use super::junit::{self, Case, Suite};
+use super::junit::{self, JunitCase, JunitSuite};
 use crate::model::regexp::Search;
 use crate::rules::file::{self, FileOptions, Group};
 use crate::rules::unit_test::{RunOptions, read, run as run_test};
@@ -24,7 +24,7 @@ pub fn run(args: &TestArgs) -> ExitCode {
     for path in &args.files {
         let name = path.display().to_string();
         println!("Unit Testing:  {}", printable(&name));
-        let suite = test_file(args, path, &patterns).unwrap_or_else(Suite::broken);
+        let suite = test_file(args, path, &patterns).unwrap_or_else(JunitSuite::broken);
         let failures: Vec<&String> = suite.failures().collect();
         if failures.is_empty() {
             println!("  SUCCESS");
@@ -51,7 +51,7 @@ pub fn run(args: &TestArgs) -> ExitCode {
     if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<Suite, String> {
+fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitSuite, String> {
     let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
     let (ignores_unknown, parse) = (args.reading.ignore_unknown_fields, args.reading.parse());
     let tests = read(&text, ignores_unknown)?;
@@ -65,7 +65,7 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<Suite,
         for path in found {
             let text = std::fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
             let named =
-                |why: String| why.lines().map(|line| format!("{}: {line}\n", path.display())).collect::<String>();
+                |error: String| error.lines().map(|line| format!("{}: {line}\n", path.display())).collect::<String>();
             groups.extend(file::read(&text, options).map_err(named)?.groups);
         }
     }
@@ -75,15 +75,15 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<Suite,
         .filter(|test| patterns.is_empty() || patterns.iter().any(|pattern| pattern.is_match(&test.name)));
     let cases = chosen.map(|test| {
         let failures = run_test(&tests, test, &groups, RunOptions { parse });
-        Case { name: test.name.clone(), failures }
+        JunitCase { name: test.name.clone(), failures }
     });
-    Ok(Suite { cases: cases.collect(), error: None })
+    Ok(JunitSuite { cases: cases.collect(), error: None })
 }
 
 /// Expands a glob pattern relative to the test file.
 fn matching(test_file: &Path, pattern: &str) -> Result<Vec<std::path::PathBuf>, String> {
-    let beside = test_file.parent().unwrap_or(Path::new("")).join(pattern);
-    let found = glob::glob(&beside.to_string_lossy()).map_err(|e| format!("{pattern}: {e}"))?;
+    let resolved = test_file.parent().unwrap_or(Path::new("")).join(pattern);
+    let found = glob::glob(&resolved.to_string_lossy()).map_err(|e| format!("{pattern}: {e}"))?;
     found.map(|path| path.map_err(|e| e.to_string())).collect()
 }
 

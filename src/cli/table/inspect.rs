@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::{Format, InspectArgs, Opened, nearest, units};
+use super::{BucketTables, InspectArgs, TableFormat, nearest, units};
 use crate::block::{BlockReader, FileRef, FileSizes, Kind};
 use crate::cli::columns::{aligned, printable};
 use crate::model::{TenantId, TimeRange};
@@ -24,7 +24,7 @@ const METRICS_SHOWN: usize = 10;
 const NAMES_SHOWN: usize = 3;
 
 #[derive(Debug, Serialize)]
-struct Report {
+struct BlockReport {
     block: String,
     tenant: String,
     resolution: String,
@@ -39,46 +39,47 @@ struct Report {
     samples: u64,
     bytes: u64,
     /// Series per metric, the largest first.
-    metrics: Vec<Metric>,
-    files: Vec<File>,
+    metrics: Vec<MetricReport>,
+    files: Vec<FileReport>,
 }
 
 #[derive(Debug, Serialize)]
-struct Metric {
+struct MetricReport {
     name: String,
     series: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct File {
+struct FileReport {
     kind: &'static str,
     key: String,
     bytes: u64,
     rows: u64,
     row_groups: usize,
-    columns: Vec<Column>,
+    columns: Vec<ColumnReport>,
     footer_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Column {
+struct ColumnReport {
     name: String,
     bytes: u64,
     encoded_bytes: u64,
 }
 
 pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
-    let opened = Opened::new(&args.place)?;
+    let opened = BucketTables::new(&args.place)?;
     let (tenant, block) = find(&opened, args).await?;
-    let report = Report::of(&opened, &tenant, &block).await.with_context(|| format!("reading block {}", block.name))?;
+    let report =
+        BlockReport::of(&opened, &tenant, &block).await.with_context(|| format!("reading block {}", block.name))?;
     match args.place.format {
-        Format::Json => Ok(serde_json::to_string_pretty(&report)? + "\n"),
-        Format::Table => Ok(report.table()),
+        TableFormat::Json => Ok(serde_json::to_string_pretty(&report)? + "\n"),
+        TableFormat::Table => Ok(report.table()),
     }
 }
 
 /// Finds a block by name. Several tenants may use the same name, because a shard flushes all tenants together.
-async fn find(opened: &Opened, args: &InspectArgs) -> anyhow::Result<(TenantId, Arc<Block>)> {
+async fn find(opened: &BucketTables, args: &InspectArgs) -> anyhow::Result<(TenantId, Arc<Block>)> {
     let tables = match &args.tenant {
         Some(name) => vec![opened.table_of(name).await?],
         None => opened.all().await?,
@@ -108,8 +109,8 @@ async fn find(opened: &Opened, args: &InspectArgs) -> anyhow::Result<(TenantId, 
     }
 }
 
-impl Report {
-    async fn of(opened: &Opened, tenant: &TenantId, block: &Block) -> anyhow::Result<Self> {
+impl BlockReport {
+    async fn of(opened: &BucketTables, tenant: &TenantId, block: &Block) -> anyhow::Result<Self> {
         let mut files = Vec::new();
         for file in &block.files {
             let kind =
@@ -124,7 +125,8 @@ impl Report {
         for (labels, _) in reader.series(&[], TimeRange::all()) {
             *by_metric.entry(labels.metric().to_owned()).or_default() += 1;
         }
-        let mut metrics: Vec<Metric> = by_metric.into_iter().map(|(name, series)| Metric { name, series }).collect();
+        let mut metrics: Vec<MetricReport> =
+            by_metric.into_iter().map(|(name, series)| MetricReport { name, series }).collect();
         metrics.sort_by_key(|metric| std::cmp::Reverse(metric.series));
         Ok(Self {
             block: block.name.to_string(),
@@ -141,21 +143,21 @@ impl Report {
             samples: block.tags.samples,
             bytes: block.bytes(),
             metrics,
-            files: files.iter().zip(sizes).map(|(file, sizes)| File::of(file, sizes)).collect(),
+            files: files.iter().zip(sizes).map(|(file, sizes)| FileReport::of(file, sizes)).collect(),
         })
     }
 
     fn table(&self) -> String {
         let mut rows = vec![vec!["BLOCK".to_owned(), self.block.clone()]];
-        let mut say = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
+        let mut add_row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
         let number = |n: Option<u64>| n.map_or_else(|| "several".to_owned(), |n| n.to_string());
-        say("tenant", self.tenant.clone());
-        say("window", format!("{}, generation {}", units::time(self.window_start_ms), self.generation));
-        say("shard", format!("{} of epoch {}", number(self.shard.map(u64::from)), number(self.epoch)));
-        say("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
-        say("series", format!("{} of {} metrics", self.series, self.metrics.len()));
-        say("samples", self.samples.to_string());
-        say("size", format!("{}, {} bytes/sample", units::bytes(self.bytes), units::per(self.bytes, self.samples)));
+        add_row("tenant", self.tenant.clone());
+        add_row("window", format!("{}, generation {}", units::time(self.window_start_ms), self.generation));
+        add_row("shard", format!("{} of epoch {}", number(self.shard.map(u64::from)), number(self.epoch)));
+        add_row("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
+        add_row("series", format!("{} of {} metrics", self.series, self.metrics.len()));
+        add_row("samples", self.samples.to_string());
+        add_row("size", format!("{}, {} bytes/sample", units::bytes(self.bytes), units::per(self.bytes, self.samples)));
         // This column mixes numbers and text, so it is left-aligned.
         let mut out = String::new();
         for row in &rows {
@@ -175,17 +177,17 @@ impl Report {
     fn file_rows(&self) -> Vec<Vec<String>> {
         let mut rows = vec![["FILE", "ROWS", "GROUPS", "SIZE", "OF BLOCK", "BYTES/SAMPLE"].map(str::to_owned).to_vec()];
         for file in &self.files {
-            let figures =
+            let size_cells =
                 |bytes| [units::bytes(bytes), units::share(bytes, self.bytes), units::per(bytes, self.samples)];
             let mut row = vec![file.kind.to_owned(), file.rows.to_string(), file.row_groups.to_string()];
-            row.extend(figures(file.bytes));
+            row.extend(size_cells(file.bytes));
             rows.push(row);
             let mut parts: Vec<(&str, u64)> = file.columns.iter().map(|c| (c.name.as_str(), c.bytes)).collect();
             parts.push(("(footer and page index)", file.footer_bytes));
             parts.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
             for (name, bytes) in parts.into_iter().filter(|(_, bytes)| *bytes > 0) {
                 let mut row = vec![format!("  {name}"), "–".to_owned(), "–".to_owned()];
-                row.extend(figures(bytes));
+                row.extend(size_cells(bytes));
                 rows.push(row);
             }
         }
@@ -200,11 +202,11 @@ impl Report {
     }
 }
 
-impl File {
+impl FileReport {
     fn of(file: &FileRef, sizes: FileSizes) -> Self {
         let footer_bytes = sizes.footer_bytes();
         let column =
-            |c: crate::block::ColumnSize| Column { name: c.name, bytes: c.bytes, encoded_bytes: c.encoded_bytes };
+            |c: crate::block::ColumnSize| ColumnReport { name: c.name, bytes: c.bytes, encoded_bytes: c.encoded_bytes };
         Self {
             kind: file.kind.as_str(),
             key: file.path.to_string(),

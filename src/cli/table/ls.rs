@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::units;
-use super::{Format, LsArgs, Opened};
+use super::{BucketTables, LsArgs, TableFormat};
 use crate::block::Kind;
 use crate::cli::columns::aligned;
 use crate::store::TableSnapshot;
@@ -49,7 +49,7 @@ struct BlockLine {
 }
 
 pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
-    let opened = Opened::new(&args.place)?;
+    let opened = BucketTables::new(&args.place)?;
     match &args.tenant {
         None => tables(&opened, args.place.format).await,
         Some(name) => {
@@ -60,7 +60,7 @@ pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
     }
 }
 
-async fn tables(opened: &Opened, format: Format) -> anyhow::Result<String> {
+async fn tables(opened: &BucketTables, format: TableFormat) -> anyhow::Result<String> {
     let read = |dir: TableDir| async move { opened.tables.latest(&dir).await };
     let snapshots: Vec<_> =
         stream::iter(opened.all().await?).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
@@ -69,12 +69,12 @@ async fn tables(opened: &Opened, format: Format) -> anyhow::Result<String> {
 }
 
 fn show<T: Serialize, const N: usize>(
-    format: Format,
+    format: TableFormat,
     lines: &[T],
     heading: [&str; N],
     cells: fn(&T) -> [String; N],
 ) -> anyhow::Result<String> {
-    if format == Format::Json {
+    if format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(lines)? + "\n");
     }
     let mut rows = vec![heading.map(str::to_owned).to_vec()];

@@ -6,16 +6,16 @@
 use anyhow::bail;
 use serde::Serialize;
 
-use super::{Format, Opened, RepairArgs};
+use super::{BucketTables, RepairArgs, TableFormat};
 use crate::cli::columns::printable;
-use crate::store::catalog::foreign::{self, Foreign};
+use crate::store::catalog::foreign::{self, ForeignChanges};
 use crate::store::layout::TableDir;
 
 /// A table that another tool has written to.
 #[derive(Debug, Serialize)]
-struct Found {
+struct RepairReport {
     tenant: String,
-    commits: Vec<Commit>,
+    commits: Vec<CommitReport>,
     /// Files added by these commits: copies of history that are unused once the commits are reverted.
     added_files: Vec<String>,
     /// Metrolith files that these commits removed and that are no longer in the bucket.
@@ -24,14 +24,14 @@ struct Found {
 }
 
 #[derive(Debug, Serialize)]
-struct Commit {
+struct CommitReport {
     version: u64,
     writer: String,
     file: Option<String>,
 }
 
 pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
-    let opened = Opened::new(&args.place)?;
+    let opened = BucketTables::new(&args.place)?;
     let tables = match &args.tenant {
         Some(name) => vec![opened.table_of(name).await?],
         None => opened.all().await?,
@@ -43,16 +43,21 @@ pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
             found.push(repair(&opened, &dir, foreign, args.yes).await?);
         }
     }
-    if args.place.format == Format::Json {
+    if args.place.format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(&found)? + "\n");
     }
     if found.is_empty() {
         return Ok("no other tool has written into these tables\n".to_owned());
     }
-    Ok(found.iter().map(Found::text).collect())
+    Ok(found.iter().map(RepairReport::text).collect())
 }
 
-async fn repair(opened: &Opened, dir: &TableDir, foreign: Foreign, yes: bool) -> anyhow::Result<Found> {
+async fn repair(
+    opened: &BucketTables,
+    dir: &TableDir,
+    foreign: ForeignChanges,
+    yes: bool,
+) -> anyhow::Result<RepairReport> {
     if yes && let Some(first) = foreign.lost.first() {
         bail!(
             "the table of tenant {} cannot be repaired: {} files that another tool removed from it are gone from the \
@@ -65,19 +70,19 @@ async fn repair(opened: &Opened, dir: &TableDir, foreign: Foreign, yes: bool) ->
         foreign::undo(&opened.bucket, dir, &foreign).await?;
     }
     let commits = foreign.commits.into_iter();
-    Ok(Found {
+    Ok(RepairReport {
         tenant: dir.tenant().to_string(),
-        commits: commits.map(|c| Commit { version: c.version, writer: c.writer, file: c.file }).collect(),
+        commits: commits.map(|c| CommitReport { version: c.version, writer: c.writer, file: c.file }).collect(),
         added_files: foreign.added,
         lost_files: foreign.lost,
         taken_back: yes,
     })
 }
 
-impl Found {
+impl RepairReport {
     fn text(&self) -> String {
         let mut text = format!("table of tenant {}\n", self.tenant);
-        for Commit { version, writer, file } in &self.commits {
+        for CommitReport { version, writer, file } in &self.commits {
             let changes = if file.is_some() { "" } else { ", no files changed" };
             text += &format!("  version {version}, written by {}{changes}\n", printable(writer));
         }

@@ -11,7 +11,7 @@ use crate::model::labels::series_hash;
 use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use crate::store::catalog::actions::{TableSchema, commit_lines, table_lines};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, write_version};
-use crate::store::layout::{DataFile, Spelling};
+use crate::store::layout::{DataFile, DirEncoding};
 
 const START: i64 = 1_780_272_000_000;
 const BLOCK: &str = "1-003-1780272000000-00000001";
@@ -26,7 +26,7 @@ async fn bucket(dir: &FsPath, tenants: &[&str]) -> String {
 }
 
 async fn write_table(bucket: &Bucket, tenant: &TenantId) {
-    let dir = TableDir::new(tenant, Spelling::At);
+    let dir = TableDir::new(tenant, DirEncoding::At);
     let name = BlockName::of_flush(Epoch(1), ShardId(3), START, 1);
     let mut samples = Columns::default();
     for i in 0..40 {
@@ -158,7 +158,7 @@ async fn inspect_accounts_for_every_byte() {
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_said_with_what_is() {
+async fn not_found_errors_list_alternatives() {
     let dir = tempfile::tempdir().unwrap();
     let url = bucket(&dir.path().join("b"), &["team-a", "team-b"]).await;
     let missing = format!("file://{}/missing", dir.path().display());
@@ -167,12 +167,15 @@ async fn what_is_not_there_is_said_with_what_is() {
     assert!(table(&["ls", "--bucket", "ftp://x"]).await.is_err());
     let empty = format!("file://{}", tempfile::tempdir_in(dir.path()).unwrap().keep().display());
     assert!(error(&["ls", "--bucket", &empty]).await.starts_with("no tables in bucket"));
-    let said = error(&["ls", "--bucket", &url, "--tenant", "team-x"]).await;
-    assert!(said.contains("no table of tenant \"team-x\"") && said.ends_with("tenants: team-a, team-b"), "{said}");
-    let said = error(&["inspect", "--bucket", &url, "1-003-1780272000000-0000000"]).await;
-    assert!(said.ends_with(&format!("similar names: {BLOCK}")), "{said}");
-    let said = error(&["inspect", "--bucket", &url, BLOCK]).await;
-    assert!(said.contains("tenants team-a, team-b: choose one with --tenant"), "{said}");
+    let message = error(&["ls", "--bucket", &url, "--tenant", "team-x"]).await;
+    assert!(
+        message.contains("no table of tenant \"team-x\"") && message.ends_with("tenants: team-a, team-b"),
+        "{message}"
+    );
+    let message = error(&["inspect", "--bucket", &url, "1-003-1780272000000-0000000"]).await;
+    assert!(message.ends_with(&format!("similar names: {BLOCK}")), "{message}");
+    let message = error(&["inspect", "--bucket", &url, BLOCK]).await;
+    assert!(message.contains("tenants team-a, team-b: choose one with --tenant"), "{message}");
 }
 
 #[tokio::test]
@@ -183,6 +186,6 @@ async fn a_damaged_file_is_named() {
     let key = report["files"][2]["key"].as_str().unwrap();
     let size = report["files"][2]["bytes"].as_u64().unwrap() as usize;
     std::fs::write(dir.path().join(key), vec![7; size]).unwrap();
-    let said = format!("{:#}", table(&["inspect", "--bucket", &url, BLOCK]).await.unwrap_err());
-    assert!(said.contains("kind=samples") && said.contains(BLOCK), "{said}");
+    let message = format!("{:#}", table(&["inspect", "--bucket", &url, BLOCK]).await.unwrap_err());
+    assert!(message.contains("kind=samples") && message.contains(BLOCK), "{message}");
 }

@@ -18,25 +18,25 @@ pub(super) fn bytes(n: u64) -> String {
 }
 
 /// Formats `bytes / count` with three decimals.
-pub(super) fn per(bytes: u64, of: u64) -> String {
-    match of {
+pub(super) fn per(bytes: u64, count: u64) -> String {
+    match count {
         0 => "–".to_owned(),
-        _ => format!("{:.3}", bytes as f64 / of as f64),
+        _ => format!("{:.3}", bytes as f64 / count as f64),
     }
 }
 
 /// Formats a percentage such as `12.3 %`.
-pub(super) fn share(part: u64, whole: u64) -> String {
-    match whole {
+pub(super) fn share(part: u64, total: u64) -> String {
+    match total {
         0 => "–".to_owned(),
-        _ => format!("{:.1} %", part as f64 * 100.0 / whole as f64),
+        _ => format!("{:.1} %", part as f64 * 100.0 / total as f64),
     }
 }
 
 /// Formats a UTC time as `2026-06-01 12:00:00`, or as raw milliseconds if it is out of range.
 pub(super) fn time(ms: i64) -> String {
     match jiff::Timestamp::from_millisecond(ms) {
-        Ok(moment) => moment.strftime("%Y-%m-%d %H:%M:%S").to_string(),
+        Ok(timestamp) => timestamp.strftime("%Y-%m-%d %H:%M:%S").to_string(),
         Err(_) => format!("{ms} ms"),
     }
 }
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_units_and_few_digits() {
+    fn values_have_units_and_few_digits() {
         for (n, text) in
             [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (1_048_575, "1.0 MiB"), (u64::MAX, "16384.0 PiB")]
         {

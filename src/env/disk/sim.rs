@@ -18,16 +18,16 @@ use crate::env::rng::{Rng, SeededRng};
 /// A disk in memory; clones share it.
 #[derive(Clone)]
 pub struct SimDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<SimDiskState>>,
 }
 
-struct State {
+struct SimDiskState {
     rng: SeededRng,
     inodes: Vec<Inode>,
     /// Directory entries as the process sees them, their durable state, and the unsynced changes between the two.
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
-    changes: Vec<Change>,
+    changes: Vec<DirChange>,
     /// Boot counter; handles from an earlier boot are invalid.
     boot: u64,
     /// Mutating operations since the last crash, and the operation at which power is lost.
@@ -40,34 +40,34 @@ struct State {
 
 #[derive(Default)]
 struct Inode {
-    seen: Vec<u8>,
+    visible: Vec<u8>,
     durable: Vec<u8>,
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 
-enum Change {
+enum DirChange {
     Link(PathBuf, usize),
     Rename(PathBuf, PathBuf, usize),
     Unlink(PathBuf),
 }
 
-impl Change {
+impl DirChange {
     fn dir(&self) -> Option<&Path> {
         match self {
-            Change::Link(p, _) | Change::Rename(_, p, _) | Change::Unlink(p) => p.parent(),
+            DirChange::Link(p, _) | DirChange::Rename(_, p, _) | DirChange::Unlink(p) => p.parent(),
         }
     }
 
     fn apply(self, names: &mut BTreeMap<PathBuf, usize>) {
         match self {
-            Change::Link(path, inode) => {
+            DirChange::Link(path, inode) => {
                 names.insert(path, inode);
             }
-            Change::Rename(from, to, inode) => {
+            DirChange::Rename(from, to, inode) => {
                 names.remove(&from);
                 names.insert(to, inode);
             }
-            Change::Unlink(path) => {
+            DirChange::Unlink(path) => {
                 names.remove(&path);
             }
         }
@@ -83,7 +83,7 @@ struct SimFile {
 impl SimDisk {
     /// Creates an empty disk whose faults are determined by `seed`.
     pub fn new(seed: u64) -> Self {
-        let state = State {
+        let state = SimDiskState {
             rng: SeededRng::new(seed),
             inodes: Vec::new(),
             names: BTreeMap::new(),
@@ -119,7 +119,7 @@ impl SimDisk {
     /// Simulates a power cycle: randomly keeps or loses unsynced changes, and invalidates open handles.
     pub fn crash(&self) {
         let mut state = self.state.lock();
-        let State { rng, inodes, durable_names, changes, .. } = &mut *state;
+        let SimDiskState { rng, inodes, durable_names, changes, .. } = &mut *state;
         for inode in inodes.iter_mut() {
             inode.crash(rng);
         }
@@ -158,14 +158,14 @@ impl SimDisk {
     /// The bytes of a file, as the process sees them.
     pub fn contents(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.state.lock();
-        state.names.get(path).map(|&inode| state.inodes[inode].seen.clone())
+        state.names.get(path).map(|&inode| state.inodes[inode].visible.clone())
     }
 
     /// Durably replaces a file's contents, to simulate bit rot or tampering.
     pub fn corrupt(&self, path: &Path, bytes: Vec<u8>) {
         let mut state = self.state.lock();
         if let Some(&inode) = state.names.get(path) {
-            state.inodes[inode] = Inode { seen: bytes.clone(), durable: bytes, unsynced: Vec::new() };
+            state.inodes[inode] = Inode { visible: bytes.clone(), durable: bytes, unsynced: Vec::new() };
         }
     }
 
@@ -176,7 +176,7 @@ impl SimDisk {
             let (from, mut to) = (self.state.lock(), copy.state.lock());
             for inode in &from.inodes {
                 to.inodes.push(Inode {
-                    seen: inode.seen.clone(),
+                    visible: inode.visible.clone(),
                     durable: inode.durable.clone(),
                     unsynced: inode.unsynced.clone(),
                 });
@@ -184,9 +184,9 @@ impl SimDisk {
             to.names = from.names.clone();
             to.durable_names = from.durable_names.clone();
             to.changes.extend(from.changes.iter().map(|c| match c {
-                Change::Link(p, i) => Change::Link(p.clone(), *i),
-                Change::Rename(a, b, i) => Change::Rename(a.clone(), b.clone(), *i),
-                Change::Unlink(p) => Change::Unlink(p.clone()),
+                DirChange::Link(p, i) => DirChange::Link(p.clone(), *i),
+                DirChange::Rename(a, b, i) => DirChange::Rename(a.clone(), b.clone(), *i),
+                DirChange::Unlink(p) => DirChange::Unlink(p.clone()),
             }));
         }
         copy
@@ -208,7 +208,7 @@ impl Inode {
                 put(&mut self.durable, offset + from, &bytes[from..to]);
             }
         }
-        self.seen.clone_from(&self.durable);
+        self.visible.clone_from(&self.durable);
     }
 }
 
@@ -219,7 +219,7 @@ fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     file[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
-impl State {
+impl SimDiskState {
     /// Counts an operation. Returns `true` if power is lost during it, and an error if power was already lost.
     fn step(&mut self) -> io::Result<bool> {
         if self.down {
@@ -238,8 +238,8 @@ impl State {
         if self.down { Err(io::Error::other("the simulated disk went down")) } else { Ok(()) }
     }
 
-    fn change(&mut self, change: Change, again: Change) {
-        again.apply(&mut self.names);
+    fn change(&mut self, change: DirChange, copy: DirChange) {
+        copy.apply(&mut self.names);
         self.changes.push(change);
     }
 }
@@ -251,7 +251,7 @@ impl Disk for SimDisk {
         // Always use a new inode: an existing file is truncated by relinking its name.
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
-        state.change(Change::Link(path.to_owned(), inode), Change::Link(path.to_owned(), inode));
+        state.change(DirChange::Link(path.to_owned(), inode), DirChange::Link(path.to_owned(), inode));
         state.finish()?;
         Ok(Arc::new(SimFile { disk: self.clone(), boot: state.boot, inode }))
     }
@@ -266,7 +266,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.step()?;
         let inode = state.inode(from)?;
-        let change = || Change::Rename(from.to_owned(), to.to_owned(), inode);
+        let change = || DirChange::Rename(from.to_owned(), to.to_owned(), inode);
         state.change(change(), change());
         state.finish()
     }
@@ -275,7 +275,7 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         state.step()?;
         state.inode(path)?;
-        state.change(Change::Unlink(path.to_owned()), Change::Unlink(path.to_owned()));
+        state.change(DirChange::Unlink(path.to_owned()), DirChange::Unlink(path.to_owned()));
         state.finish()
     }
 
@@ -294,9 +294,9 @@ impl Disk for SimDisk {
         let dying = state.step()?;
         if !dying || state.rng.below(2) == 0 {
             let (now, later) =
-                std::mem::take(&mut state.changes).into_iter().partition(|c: &Change| c.dir() == Some(dir));
+                std::mem::take(&mut state.changes).into_iter().partition(|c: &DirChange| c.dir() == Some(dir));
             state.changes = later;
-            let now: Vec<Change> = now;
+            let now: Vec<DirChange> = now;
             for change in now {
                 change.apply(&mut state.durable_names);
             }
@@ -306,7 +306,7 @@ impl Disk for SimDisk {
 }
 
 impl SimFile {
-    fn alive(&self, state: &State) -> io::Result<()> {
+    fn check_valid(&self, state: &SimDiskState) -> io::Result<()> {
         if self.boot == state.boot { Ok(()) } else { Err(io::Error::other("file was opened before a crash")) }
     }
 }
@@ -314,22 +314,22 @@ impl SimFile {
 impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state.lock();
-        self.alive(&state)?;
+        self.check_valid(&state)?;
         state.step()?;
         if state.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = &mut state.inodes[self.inode];
-        put(&mut inode.seen, offset as usize, bytes);
+        put(&mut inode.visible, offset as usize, bytes);
         inode.unsynced.push((offset as usize, bytes.to_vec()));
         state.finish()
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
         let state = self.disk.state.lock();
-        self.alive(&state)?;
-        let seen = &state.inodes[self.inode].seen;
-        let from = seen.get(offset as usize..).unwrap_or_default();
+        self.check_valid(&state)?;
+        let visible = &state.inodes[self.inode].visible;
+        let from = visible.get(offset as usize..).unwrap_or_default();
         let n = from.len().min(buf.len());
         buf[..n].copy_from_slice(&from[..n]);
         Ok(n)
@@ -337,13 +337,13 @@ impl DiskFile for SimFile {
 
     fn len(&self) -> io::Result<u64> {
         let state = self.disk.state.lock();
-        self.alive(&state)?;
-        Ok(state.inodes[self.inode].seen.len() as u64)
+        self.check_valid(&state)?;
+        Ok(state.inodes[self.inode].visible.len() as u64)
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.state.lock();
-        self.alive(&state)?;
+        self.check_valid(&state)?;
         let dying = state.step()?;
         if state.failing_syncs {
             state.inodes[self.inode].unsynced.clear();

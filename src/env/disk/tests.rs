@@ -60,7 +60,7 @@ fn a_failed_sync_loses_its_bytes_although_they_can_be_read() {
 }
 
 #[test]
-fn everything_fails_from_the_operation_at_which_the_power_goes() {
+fn operations_fail_after_a_power_loss() {
     let disk = SimDisk::new(1);
     let file = disk.create(Path::new(A)).unwrap();
     disk.crash_at(2);
@@ -83,20 +83,20 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
 
 #[test]
 fn a_used_up_quota_is_a_full_disk_and_damage_is_not() {
-    let told = |kind: io::ErrorKind| super::told(kind.into()).kind();
-    assert_eq!(told(io::ErrorKind::QuotaExceeded), io::ErrorKind::StorageFull);
+    let mapped_kind = |kind: io::ErrorKind| super::map_exhaustion(kind.into()).kind();
+    assert_eq!(mapped_kind(io::ErrorKind::QuotaExceeded), io::ErrorKind::StorageFull);
     for other in [io::ErrorKind::StorageFull, io::ErrorKind::FileTooLarge, io::ErrorKind::ReadOnlyFilesystem] {
-        assert_eq!(told(other), other);
+        assert_eq!(mapped_kind(other), other);
     }
     for too_many_files in [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE] {
-        assert_eq!(super::told(too_many_files.into()).kind(), io::ErrorKind::StorageFull);
+        assert_eq!(super::map_exhaustion(too_many_files.into()).kind(), io::ErrorKind::StorageFull);
     }
-    let message = super::told(io::ErrorKind::QuotaExceeded.into()).to_string();
+    let message = super::map_exhaustion(io::ErrorKind::QuotaExceeded.into()).to_string();
     assert!(message.contains("quota"), "{message}");
 }
 
 #[test]
-fn the_machines_disk_does_what_the_simulated_one_does() {
+fn the_system_disk_supports_all_operations() {
     let dir = tempfile::tempdir().unwrap();
     let sub = dir.path().join("x/y");
     SystemDisk.create_dir(&sub).unwrap();

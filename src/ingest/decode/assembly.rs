@@ -10,19 +10,19 @@ use std::sync::Arc;
 use super::DecodeLimits;
 use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
-use super::wire::{Fault, Reader, Wire};
+use super::wire::{ProtoReader, WireErrorKind, WireResult};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::labels::series_hash_seeded;
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 /// Maximum total characters in the label names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
-const EXEMPLAR_CHARS: usize = 128;
+const MAX_EXEMPLAR_CHARS: usize = 128;
 
 /// Help texts and units are truncated to this many bytes.
-const METADATA_TEXT: usize = 1024;
+const MAX_METADATA_TEXT_BYTES: usize = 1024;
 
 /// The batch offsets at which the rows of the current series begin.
-pub(super) struct Marks {
+pub(super) struct SeriesOffsets {
     samples: usize,
     histograms: usize,
     exemplars: usize,
@@ -30,7 +30,7 @@ pub(super) struct Marks {
     refused: u64,
 }
 
-pub(super) struct Assembly<'a> {
+pub(super) struct BatchAssembler<'a> {
     pub(super) batch: &'a mut Batch,
     pub(super) rejected: &'a mut Rejections,
     pub(super) labels: &'a mut LabelWriter,
@@ -46,13 +46,13 @@ pub(super) struct Assembly<'a> {
     pub(super) text_left: usize,
 }
 
-impl Assembly<'_> {
+impl BatchAssembler<'_> {
     #[inline]
-    pub(super) fn begin(&mut self, r: &Reader<'_>) -> Wire<Marks> {
-        within(r, "series", self.series, self.limits.series)?;
+    pub(super) fn begin(&mut self, r: &ProtoReader<'_>) -> WireResult<SeriesOffsets> {
+        check_limit(r, "series", self.series, self.limits.series)?;
         self.series += 1;
         self.labels.start();
-        Ok(Marks {
+        Ok(SeriesOffsets {
             samples: self.batch.samples.len(),
             histograms: self.batch.histograms.len(),
             exemplars: self.batch.exemplars.len(),
@@ -61,21 +61,26 @@ impl Assembly<'_> {
     }
 
     #[inline]
-    pub(super) fn sample(&mut self, r: &Reader<'_>, row: SampleRow) -> Wire<()> {
-        within(r, "samples", self.batch.samples.len(), self.limits.samples)?;
+    pub(super) fn sample(&mut self, r: &ProtoReader<'_>, row: SampleRow) -> WireResult<()> {
+        check_limit(r, "samples", self.batch.samples.len(), self.limits.samples)?;
         self.batch.samples.push(row);
         Ok(())
     }
 
     /// Reads a native histogram and adds it if it is valid.
-    pub(super) fn histogram(&mut self, message: Reader<'_>, with_start: bool, marks: &mut Marks) -> Wire<()> {
-        within(&message, "histograms", self.batch.histograms.len(), self.limits.histograms)?;
+    pub(super) fn histogram(
+        &mut self,
+        message: ProtoReader<'_>,
+        with_start: bool,
+        offsets: &mut SeriesOffsets,
+    ) -> WireResult<()> {
+        check_limit(&message, "histograms", self.batch.histograms.len(), self.limits.histograms)?;
         self.histogram.read(message, with_start, &mut self.buckets).map_err(|e| e.inside("Histogram"))?;
         let (t, start) = (self.histogram.t, self.histogram.start);
         match self.histogram.build() {
             Ok(h) => self.batch.histograms.push(HistogramRow { t, h: Arc::new(h), start }),
             Err(problem) => {
-                marks.refused += 1;
+                offsets.refused += 1;
                 let labels = &self.labels;
                 let example = || format!("{} at {t}: {problem}", labels.describe());
                 self.rejected.add(Reason::NativeHistogramInvalid, 1, example);
@@ -85,15 +90,15 @@ impl Assembly<'_> {
     }
 
     /// Adds an exemplar with the labels last written to `exemplar_labels`, if they are valid.
-    pub(super) fn exemplar(&mut self, r: &Reader<'_>, t: i64, v: f64) -> Wire<()> {
-        within(r, "exemplars", self.batch.exemplars.len(), self.limits.exemplars)?;
+    pub(super) fn exemplar(&mut self, r: &ProtoReader<'_>, t: i64, v: f64) -> WireResult<()> {
+        check_limit(r, "exemplars", self.batch.exemplars.len(), self.limits.exemplars)?;
         let labels = self.exemplar_labels.finish().ok().and_then(|canonical| {
             // At most four bytes of UTF-8 per character, and two length bytes per label.
-            let small = canonical.len() <= 6 * EXEMPLAR_CHARS;
+            let small = canonical.len() <= 6 * MAX_EXEMPLAR_CHARS;
             small.then(|| Labels::from_canonical(canonical)).flatten()
         });
         let chars = |l: &Labels| l.iter().map(|(n, v)| n.chars().count() + v.chars().count()).sum::<usize>();
-        match labels.filter(|l| chars(l) <= EXEMPLAR_CHARS) {
+        match labels.filter(|l| chars(l) <= MAX_EXEMPLAR_CHARS) {
             Some(labels) => self.batch.exemplars.push(ExemplarRow { t, v, labels }),
             None => {
                 let (series, exemplar) = (&self.labels, &self.exemplar_labels);
@@ -106,15 +111,15 @@ impl Assembly<'_> {
 
     /// Ends a series. `created` is the default start timestamp for its samples.
     #[inline]
-    pub(super) fn end(&mut self, r: &Reader<'_>, marks: &Marks, created: i64) -> Wire<()> {
-        let samples = self.batch.samples.len() - marks.samples + self.batch.histograms.len() - marks.histograms;
-        if samples == 0 && self.batch.exemplars.len() == marks.exemplars {
+    pub(super) fn end(&mut self, r: &ProtoReader<'_>, offsets: &SeriesOffsets, created: i64) -> WireResult<()> {
+        let samples = self.batch.samples.len() - offsets.samples + self.batch.histograms.len() - offsets.histograms;
+        if samples == 0 && self.batch.exemplars.len() == offsets.exemplars {
             return Ok(());
         }
         let canonical = match self.labels.finish() {
             Ok(canonical) => canonical,
             Err(reason) => {
-                self.refuse(marks, reason, samples as u64);
+                self.refuse(offsets, reason, samples as u64);
                 return Ok(());
             }
         };
@@ -124,51 +129,51 @@ impl Assembly<'_> {
         self.batch.series.push(SeriesRow {
             labels: from as u32..self.batch.labels.len() as u32,
             hash: series_hash_seeded(self.seed, canonical),
-            samples: marks.samples as u32..self.batch.samples.len() as u32,
-            histograms: marks.histograms as u32..self.batch.histograms.len() as u32,
-            exemplars: marks.exemplars as u32..self.batch.exemplars.len() as u32,
+            samples: offsets.samples as u32..self.batch.samples.len() as u32,
+            histograms: offsets.histograms as u32..self.batch.histograms.len() as u32,
+            exemplars: offsets.exemplars as u32..self.batch.exemplars.len() as u32,
         });
         if created != 0 {
-            self.set_starts(marks, created);
+            self.set_starts(offsets, created);
         }
         Ok(())
     }
 
     #[cold]
-    fn refuse(&mut self, marks: &Marks, reason: Reason, samples: u64) {
-        self.batch.samples.truncate(marks.samples);
-        self.batch.histograms.truncate(marks.histograms);
-        self.batch.exemplars.truncate(marks.exemplars);
+    fn refuse(&mut self, offsets: &SeriesOffsets, reason: Reason, samples: u64) {
+        self.batch.samples.truncate(offsets.samples);
+        self.batch.histograms.truncate(offsets.histograms);
+        self.batch.exemplars.truncate(offsets.exemplars);
         let (index, labels) = (self.series - 1, &self.labels);
-        let why =
+        let detail =
             if reason == Reason::LabelInvalid { " has a label without a name, or one that is not UTF-8" } else { "" };
-        self.rejected.add(reason, samples, || format!("series {index} {}{why}", labels.describe()));
+        self.rejected.add(reason, samples, || format!("series {index} {}{detail}", labels.describe()));
     }
 
-    fn set_starts(&mut self, marks: &Marks, created: i64) {
-        for row in self.batch.samples[marks.samples..].iter_mut().filter(|row| row.start == 0) {
+    fn set_starts(&mut self, offsets: &SeriesOffsets, created: i64) {
+        for row in self.batch.samples[offsets.samples..].iter_mut().filter(|row| row.start == 0) {
             row.start = created;
         }
-        for row in self.batch.histograms[marks.histograms..].iter_mut().filter(|row| row.start == 0) {
+        for row in self.batch.histograms[offsets.histograms..].iter_mut().filter(|row| row.start == 0) {
             row.start = created;
         }
     }
 
     pub(super) fn metadata(
         &mut self,
-        r: &Reader<'_>,
+        r: &ProtoReader<'_>,
         metric: &str,
         kind: MetricType,
         help: &str,
         unit: &str,
-    ) -> Wire<()> {
+    ) -> WireResult<()> {
         if metric.is_empty() {
             return Ok(());
         }
-        within(r, "metadata entries", self.batch.metadata.len(), self.limits.metadata)?;
+        check_limit(r, "metadata entries", self.batch.metadata.len(), self.limits.metadata)?;
         spend(&mut self.text_left, self.limits, r, metric.len() + help.len() + unit.len())?;
         // Truncate, because metadata is long-lived in the heads.
-        let cut = |text: &str| text[..text.floor_char_boundary(METADATA_TEXT)].into();
+        let cut = |text: &str| text[..text.floor_char_boundary(MAX_METADATA_TEXT_BYTES)].into();
         let (metric, help, unit) = (metric.into(), cut(help), cut(unit));
         self.batch.metadata.push(MetadataRow { metric, kind, help, unit });
         Ok(())
@@ -176,17 +181,17 @@ impl Assembly<'_> {
 }
 
 #[inline]
-fn within(r: &Reader<'_>, what: &'static str, have: usize, limit: usize) -> Wire<()> {
-    if have >= limit { r.fail(Fault::TooMany { what, limit }) } else { Ok(()) }
+fn check_limit(r: &ProtoReader<'_>, what: &'static str, have: usize, limit: usize) -> WireResult<()> {
+    if have >= limit { r.fail(WireErrorKind::TooMany { what, limit }) } else { Ok(()) }
 }
 
 #[inline]
-fn spend(left: &mut usize, limits: &DecodeLimits, r: &Reader<'_>, bytes: usize) -> Wire<()> {
+fn spend(left: &mut usize, limits: &DecodeLimits, r: &ProtoReader<'_>, bytes: usize) -> WireResult<()> {
     match left.checked_sub(bytes) {
         Some(rest) => {
             *left = rest;
             Ok(())
         }
-        None => r.fail(Fault::TooMany { what: "bytes of labels and metadata", limit: limits.text_bytes }),
+        None => r.fail(WireErrorKind::TooMany { what: "bytes of labels and metadata", limit: limits.text_bytes }),
     }
 }

@@ -4,11 +4,11 @@
 //!
 //! *Not here:* the pool of decoders (`pool`).
 
-use super::assembly::Assembly;
+use super::assembly::BatchAssembler;
 use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
 use super::v2::Symbols;
-use super::wire::{Reader, WireError};
+use super::wire::{ProtoReader, WireError};
 use super::{DecodeError, Protocol, snappy, v1, v2};
 use crate::ingest::outcome::Rejections;
 use crate::model::labels::tenant_seed;
@@ -101,7 +101,7 @@ impl Decoder {
         limits: &DecodeLimits,
     ) -> Result<(), DecodeError> {
         self.clear();
-        let mut assembly = Assembly {
+        let mut assembly = BatchAssembler {
             batch: &mut self.batch,
             rejected: &mut self.rejected,
             labels: &mut self.labels,
@@ -114,8 +114,8 @@ impl Decoder {
             text_left: limits.text_bytes,
         };
         let result: Result<(), (Option<usize>, WireError)> = match protocol {
-            Protocol::V1 => v1::decode(Reader::new(message), &mut assembly),
-            Protocol::V2 => v2::decode(Reader::new(message), &mut self.symbols, &mut assembly),
+            Protocol::V1 => v1::decode(ProtoReader::new(message), &mut assembly),
+            Protocol::V2 => v2::decode(ProtoReader::new(message), &mut self.symbols, &mut assembly),
         };
         result.map_err(|(series, error)| {
             self.clear();

@@ -5,17 +5,17 @@
 //!
 //! *Not here:* handling a histogram that is valid protobuf but inconsistent (the caller counts it).
 
-use super::wire::{FIXED64, Fault, LEN, Reader, VARINT, Wire, tag};
+use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireErrorKind, WireResult, tag};
 use crate::model::{Histogram, ResetHint, Span};
 use crate::promql::histogram::side::{self, coarser, steps};
 
 /// All integers up to this value are exact as `f64`.
-const EXACT: u64 = 1 << 53;
+const MAX_EXACT_COUNT: u64 = 1 << 53;
 
 /// The finest schema that is stored.
-const FINEST: i32 = 8;
+const MAX_STORED_SCHEMA: i32 = 8;
 /// The finest schema that senders may use. Each step down halves the number of buckets.
-const FINEST_RESERVED: i32 = 52;
+const MAX_ACCEPTED_SCHEMA: i32 = 52;
 
 /// Holds one parsed but unvalidated message. Its vectors are reused for the next.
 #[derive(Default)]
@@ -30,8 +30,8 @@ pub(super) struct HistogramReader {
     schema: i32,
     zero_threshold: f64,
     reset_hint: u64,
-    negative: Side,
-    positive: Side,
+    negative: WireBuckets,
+    positive: WireBuckets,
     custom_values: Vec<f64>,
     /// Timestamp, milliseconds.
     pub(super) t: i64,
@@ -40,13 +40,13 @@ pub(super) struct HistogramReader {
 }
 
 #[derive(Default)]
-struct Side {
+struct WireBuckets {
     spans: Vec<Span>,
     deltas: Vec<i64>,
     counts: Vec<f64>,
 }
 
-impl Side {
+impl WireBuckets {
     fn clear(&mut self) {
         self.spans.clear();
         self.deltas.clear();
@@ -62,7 +62,7 @@ impl Side {
         let step = |delta: &i64| {
             count = count.checked_add(*delta).ok_or("a bucket count overflows")?;
             match u64::try_from(count) {
-                Ok(n) if n <= EXACT => Ok(n as f64),
+                Ok(n) if n <= MAX_EXACT_COUNT => Ok(n as f64),
                 Ok(n) => Err(format!("a bucket count of {n} is above 2^53")),
                 Err(_) => Err(format!("a bucket count of {count} is negative")),
             }
@@ -78,13 +78,13 @@ pub(super) struct BucketBudget {
 }
 
 impl BucketBudget {
-    fn take(&mut self, n: usize, r: &Reader<'_>) -> Wire<()> {
+    fn take(&mut self, n: usize, r: &ProtoReader<'_>) -> WireResult<()> {
         match self.left.checked_sub(n) {
             Some(left) => {
                 self.left = left;
                 Ok(())
             }
-            None => r.fail(Fault::TooMany { what: "histogram buckets", limit: self.limit }),
+            None => r.fail(WireErrorKind::TooMany { what: "histogram buckets", limit: self.limit }),
         }
     }
 }
@@ -100,7 +100,12 @@ impl HistogramReader {
     }
 
     /// Reads one message. `with_start` is true for remote write 2.0.
-    pub(super) fn read(&mut self, mut r: Reader<'_>, with_start: bool, budget: &mut BucketBudget) -> Wire<()> {
+    pub(super) fn read(
+        &mut self,
+        mut r: ProtoReader<'_>,
+        with_start: bool,
+        budget: &mut BucketBudget,
+    ) -> WireResult<()> {
         const KNOWN: [u32; 16] = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
         const START: u32 = tag(17, VARINT);
         self.clear();
@@ -133,7 +138,7 @@ impl HistogramReader {
     /// Validates and returns the parsed histogram. The error describes the inconsistency.
     pub(super) fn build(&self) -> Result<Histogram, String> {
         let exact = |what: &str, n: u64| match n {
-            0..=EXACT => Ok(n as f64),
+            0..=MAX_EXACT_COUNT => Ok(n as f64),
             _ => Err(format!("{what} of {n} is above 2^53")),
         };
         let (count, zero_count) = if self.is_float {
@@ -141,10 +146,14 @@ impl HistogramReader {
         } else {
             (exact("a count", self.count)?, exact("a zero bucket count", self.zero_count)?)
         };
-        let finer = if (FINEST + 1..=FINEST_RESERVED).contains(&self.schema) { steps(self.schema, FINEST) } else { 0 };
+        let finer = if (MAX_STORED_SCHEMA + 1..=MAX_ACCEPTED_SCHEMA).contains(&self.schema) {
+            steps(self.schema, MAX_STORED_SCHEMA)
+        } else {
+            0
+        };
         let mut histogram = Histogram {
             integer: !self.is_float,
-            schema: if finer > 0 { FINEST } else { self.schema },
+            schema: if finer > 0 { MAX_STORED_SCHEMA } else { self.schema },
             reset_hint: ResetHint::from_u8(self.reset_hint.min(255) as u8),
             zero_threshold: self.zero_threshold,
             zero_count,
@@ -172,7 +181,7 @@ fn merge_buckets(by: u32, spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
     (*spans, *counts) = merged.into_spans();
 }
 
-fn span(r: &mut Reader<'_>, into: &mut Vec<Span>, budget: &mut BucketBudget) -> Wire<()> {
+fn span(r: &mut ProtoReader<'_>, into: &mut Vec<Span>, budget: &mut BucketBudget) -> WireResult<()> {
     budget.take(1, r)?;
     let mut span = Span { offset: 0, length: 0 };
     let mut inner = r.message()?;
@@ -190,7 +199,7 @@ fn span(r: &mut Reader<'_>, into: &mut Vec<Span>, budget: &mut BucketBudget) -> 
     Ok(())
 }
 
-fn zigzags(r: &mut Reader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketBudget) -> Wire<()> {
+fn zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketBudget) -> WireResult<()> {
     if t & 7 == VARINT {
         budget.take(1, r)?;
         into.push(r.zigzag()?);
@@ -204,7 +213,7 @@ fn zigzags(r: &mut Reader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketB
     Ok(())
 }
 
-fn doubles(r: &mut Reader<'_>, t: u32, into: &mut Vec<f64>, budget: &mut BucketBudget) -> Wire<()> {
+fn doubles(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<f64>, budget: &mut BucketBudget) -> WireResult<()> {
     if t & 7 == FIXED64 {
         budget.take(1, r)?;
         into.push(r.double()?);

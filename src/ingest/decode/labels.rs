@@ -16,7 +16,7 @@ use crate::model::labels::long_length;
 
 /// Maximum size of a label set. Labels may reference one symbol a thousand times, so a small request could otherwise
 /// produce a huge set.
-const SET_BYTES: usize = 2 << 20;
+const MAX_SET_BYTES: usize = 2 << 20;
 /// Lengths from this value up use the long encoding.
 const LONG: usize = 127;
 /// Short strings are copied as half a block or a full block: a fixed-size move costs a tenth of a `memcpy`.
@@ -34,7 +34,7 @@ pub(super) struct LabelWriter {
     last_name: Range<usize>,
     problem: Option<Reason>,
     /// Scratch space for sorting: the ranges of names and values in `out`. The sorted set goes into `ordered`.
-    places: Vec<(Range<usize>, Range<usize>)>,
+    ranges: Vec<(Range<usize>, Range<usize>)>,
     ordered: Vec<u8>,
 }
 
@@ -66,12 +66,12 @@ impl LabelWriter {
             return;
         }
         self.count += 1;
-        if self.count > limit || self.len + name_len + value_len > SET_BYTES {
+        if self.count > limit || self.len + name_len + value_len > MAX_SET_BYTES {
             return self.refuse(Reason::LabelSetTooLong);
         }
-        let room = self.len + name_len + value_len + 12 + BLOCK;
-        if self.out.len() < room {
-            self.out.resize(room.next_power_of_two(), 0);
+        let needed = self.len + name_len + value_len + 12 + BLOCK;
+        if self.out.len() < needed {
+            self.out.resize(needed.next_power_of_two(), 0);
         }
         self.push_part(data, name.0, name_len);
         let written = self.len - name_len..self.len;
@@ -153,20 +153,20 @@ impl LabelWriter {
     #[cold]
     fn sort(&mut self) -> Result<(), Reason> {
         let out = &self.out[..self.len];
-        self.places.clear();
+        self.ranges.clear();
         let mut at = 0;
         while at < out.len() {
             let name = part(out, at);
             let value = part(out, name.end);
             at = value.end;
-            self.places.push((name, value));
+            self.ranges.push((name, value));
         }
-        self.places.sort_unstable_by(|a, b| out[a.0.clone()].cmp(&out[b.0.clone()]));
-        if self.places.windows(2).any(|w| out[w[0].0.clone()] == out[w[1].0.clone()]) {
+        self.ranges.sort_unstable_by(|a, b| out[a.0.clone()].cmp(&out[b.0.clone()]));
+        if self.ranges.windows(2).any(|w| out[w[0].0.clone()] == out[w[1].0.clone()]) {
             return Err(Reason::DuplicateLabelNames);
         }
         self.ordered.clear();
-        for (name, value) in &self.places {
+        for (name, value) in &self.ranges {
             for part in [name, value] {
                 let prefix = if part.len() < LONG { 1 } else { 6 };
                 self.ordered.extend_from_slice(&out[part.start - prefix..part.end]);
@@ -179,7 +179,7 @@ impl LabelWriter {
     pub(super) fn heap_bytes(&self) -> usize {
         self.out.capacity()
             + self.ordered.capacity()
-            + self.places.capacity() * size_of::<(Range<usize>, Range<usize>)>()
+            + self.ranges.capacity() * size_of::<(Range<usize>, Range<usize>)>()
     }
 
     /// Formats the labels written so far for an error message. They may be truncated or invalid.
@@ -204,10 +204,10 @@ impl LabelWriter {
 #[inline(always)]
 fn copy(to: &mut [u8], at: usize, from: &[u8], start: usize, len: usize) {
     match (from[start..].first_chunk::<BLOCK>(), to[at..].first_chunk_mut::<BLOCK>()) {
-        (Some(source), Some(room)) if len <= BLOCK => {
-            room[..BLOCK / 2].copy_from_slice(&source[..BLOCK / 2]);
+        (Some(source), Some(target)) if len <= BLOCK => {
+            target[..BLOCK / 2].copy_from_slice(&source[..BLOCK / 2]);
             if len > BLOCK / 2 {
-                room[BLOCK / 2..].copy_from_slice(&source[BLOCK / 2..]);
+                target[BLOCK / 2..].copy_from_slice(&source[BLOCK / 2..]);
             }
         }
         _ => to[at..at + len].copy_from_slice(&from[start..start + len]),
@@ -243,16 +243,16 @@ mod tests {
 
     fn write(pairs: &[(&[u8], &[u8])]) -> Result<String, Reason> {
         let mut data = Vec::new();
-        let mut places = Vec::new();
+        let mut ranges = Vec::new();
         for (name, value) in pairs {
             let at = data.len();
             data.extend_from_slice(name);
             data.extend_from_slice(value);
-            places.push(((at, at + name.len()), (at + name.len(), data.len())));
+            ranges.push(((at, at + name.len()), (at + name.len(), data.len())));
         }
         let mut w = LabelWriter::default();
         w.start();
-        for (name, value) in places {
+        for (name, value) in ranges {
             w.push(&data, name, value, 64);
         }
         w.finish().map(str::to_owned)

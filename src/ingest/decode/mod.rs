@@ -21,7 +21,7 @@ pub use decoder::{DecodeLimits, Decoder};
 pub use error::DecodeError;
 pub use pool::{DecoderPool, PooledDecoder};
 pub use protocol::{Protocol, UnsupportedMedia};
-pub use wire::{Fault, WireError};
+pub use wire::{WireError, WireErrorKind};
 
 #[cfg(test)]
 mod tests;

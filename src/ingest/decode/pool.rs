@@ -13,23 +13,23 @@ use parking_lot::Mutex;
 use super::Decoder;
 
 /// Larger decoders are dropped instead of pooled.
-const KEEP_BYTES: usize = 8 << 20;
+const MAX_POOLED_BYTES: usize = 8 << 20;
 
 /// Clones share the same pool.
 #[derive(Clone)]
 pub struct DecoderPool {
-    waiting: Arc<Mutex<Vec<Decoder>>>,
-    idle: usize,
+    decoders: Arc<Mutex<Vec<Decoder>>>,
+    max_idle: usize,
 }
 
 impl DecoderPool {
-    pub fn new(idle: usize) -> Self {
-        Self { waiting: Arc::default(), idle }
+    pub fn new(max_idle: usize) -> Self {
+        Self { decoders: Arc::default(), max_idle }
     }
 
     /// Returns an idle decoder, or a new one.
     pub fn take(&self) -> PooledDecoder {
-        let decoder = self.waiting.lock().pop().unwrap_or_default();
+        let decoder = self.decoders.lock().pop().unwrap_or_default();
         PooledDecoder { decoder, pool: self.clone() }
     }
 }
@@ -57,13 +57,13 @@ impl DerefMut for PooledDecoder {
 impl Drop for PooledDecoder {
     fn drop(&mut self) {
         let mut decoder = std::mem::take(&mut self.decoder);
-        if decoder.heap_bytes() > KEEP_BYTES {
+        if decoder.heap_bytes() > MAX_POOLED_BYTES {
             return;
         }
         decoder.clear();
-        let mut waiting = self.pool.waiting.lock();
-        if waiting.len() < self.pool.idle {
-            waiting.push(decoder);
+        let mut decoders = self.pool.decoders.lock();
+        if decoders.len() < self.pool.max_idle {
+            decoders.push(decoder);
         }
     }
 }
@@ -73,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_no_more_than_it_should() {
+    fn drops_surplus_and_oversized_decoders() {
         let pool = DecoderPool::new(1);
         let (a, b) = (pool.take(), pool.take());
         drop((a, b));
-        assert_eq!(pool.waiting.lock().len(), 1);
+        assert_eq!(pool.decoders.lock().len(), 1);
         let mut big = pool.take();
-        big.batch.labels.reserve(KEEP_BYTES + 1);
+        big.batch.labels.reserve(MAX_POOLED_BYTES + 1);
         drop(big);
-        assert_eq!(pool.waiting.lock().len(), 0);
+        assert_eq!(pool.decoders.lock().len(), 0);
     }
 }

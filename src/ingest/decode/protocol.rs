@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_it_does_not_know() {
+    fn rejects_unknown_types_and_encodings() {
         for bad in [
             "application/json",
             "application/x-protobuf;proto=io.prometheus.write.v3.Request",

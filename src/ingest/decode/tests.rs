@@ -52,16 +52,16 @@ fn request(timeseries: Vec<v1::TimeSeries>) -> Vec<u8> {
 
 /// A decoded series, in a form that can be compared across protocol versions.
 #[derive(Debug, PartialEq)]
-struct Plain {
+struct ComparableSeries {
     labels: Labels,
     samples: Vec<(i64, u64, i64)>,
     histograms: Vec<(i64, Histogram, i64)>,
     exemplars: Vec<(i64, u64, Labels)>,
 }
 
-fn plain(decoder: &Decoder) -> Vec<Plain> {
+fn plain(decoder: &Decoder) -> Vec<ComparableSeries> {
     let b = &decoder.batch;
-    let of = |row| Plain {
+    let of = |row| ComparableSeries {
         labels: Labels::from_canonical(b.labels_of(row)).unwrap(),
         samples: b.samples_of(row).iter().map(|s| (s.t, s.v.to_bits(), s.start)).collect(),
         histograms: b.histograms_of(row).iter().map(|h| (h.t, Histogram::clone(&h.h), h.start)).collect(),
@@ -132,7 +132,7 @@ proptest! {
                 exemplars: vec![exemplar],
                 histograms: vec![wire.clone()],
             });
-            want.push(Plain {
+            want.push(ComparableSeries {
                 labels: Labels::from_pairs(set),
                 samples: values.iter().map(|&(t, v)| (t, v, 0)).collect(),
                 histograms: vec![(values[0].0, want_histogram.clone(), 0)],
@@ -167,7 +167,7 @@ proptest! {
         let got = decode(Protocol::V2, &message).unwrap();
         let want: Vec<_> = sets
             .iter()
-            .map(|set| Plain {
+            .map(|set| ComparableSeries {
                 labels: Labels::from_pairs(set),
                 samples: values.iter().map(|&(t, v)| (t, v, created)).collect(),
                 histograms: vec![],
@@ -282,7 +282,7 @@ fn help_texts_are_cut_where_a_character_ends() {
 }
 
 #[test]
-fn v2_finds_symbols_that_stand_behind_their_series() {
+fn v2_accepts_symbols_after_the_series() {
     let message = rich_v2();
     let request = v2::Request::decode(&message[..]).unwrap();
     let mut swapped = v2::Request { symbols: vec![], timeseries: request.timeseries }.encode_to_vec();
@@ -313,7 +313,7 @@ fn a_bad_series_is_counted_and_the_others_stay() {
 }
 
 #[test]
-fn histograms_that_contradict_themselves_are_left_out_alone() {
+fn inconsistent_histograms_are_rejected_individually() {
     let (good, _) = integer_histogram(1, &[1, 2], 1.0);
     let mut missing = good.clone();
     missing.positive_deltas.pop();
@@ -367,7 +367,7 @@ fn a_body_of_the_other_version_is_refused_with_its_name() {
 }
 
 #[test]
-fn overlong_exemplars_are_left_out_alone() {
+fn overlong_exemplars_are_rejected_individually() {
     let mut one = series(&[("__name__", "h")], &[(1, 1.0)]);
     for len in [120, 121] {
         one.exemplars.push(v1::Exemplar {
@@ -454,7 +454,7 @@ fn a_decoder_forgets_the_last_request() {
 }
 
 #[test]
-fn a_body_of_the_smallest_real_series_is_taken_whole() {
+fn a_full_body_of_minimal_series_is_within_the_limits() {
     let label = v1::Label { name: "__name__".into(), value: "m".into() };
     let sample = v1::Sample { timestamp: 1_700_000_000_000, value: 1.0 };
     let series = v1::TimeSeries { labels: vec![label], samples: vec![sample], ..v1::TimeSeries::default() };

@@ -6,16 +6,16 @@
 //!
 //! Source: `proto/vendor/remote.proto`, `types.proto`.
 
-use super::assembly::{Assembly, Marks};
+use super::assembly::{BatchAssembler, SeriesOffsets};
 use super::labels::LabelWriter;
-use super::wire::{FIXED64, Fault, LEN, Reader, VARINT, Wire, WireError, tag};
+use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireError, WireErrorKind, WireResult, tag};
 use crate::model::{MetricType, SampleRow};
 
 /// Start and end offset of a string in the request.
-type Place = (usize, usize);
+type TextRange = (usize, usize);
 
 /// Decodes a request; an error comes with the index of the series it was found in.
-pub(super) fn decode(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Result<(), (Option<usize>, WireError)> {
+pub(super) fn decode(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> Result<(), (Option<usize>, WireError)> {
     const TIMESERIES: u32 = tag(1, LEN);
     const METADATA: u32 = tag(3, LEN);
     // The symbols and series fields of 2.0, which uses none of the field numbers above.
@@ -34,42 +34,42 @@ pub(super) fn decode(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Result<(), (Opt
                 metadata(message, a).map_err(|e| (None, e.inside("MetricMetadata")))?;
             }
             other if OTHER_VERSION.contains(&other) => {
-                return r.fail(Fault::OtherVersion { declared: "1.0", found: "2.0" }).map_err(outside);
+                return r.fail(WireErrorKind::OtherVersion { declared: "1.0", found: "2.0" }).map_err(outside);
             }
             other => r.skip(other, &[1, 3]).map_err(outside)?,
         }
     }
 }
 
-fn series(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Wire<()> {
+fn series(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     const LABELS: u32 = tag(1, LEN);
     const SAMPLES: u32 = tag(2, LEN);
     const EXEMPLARS: u32 = tag(3, LEN);
     const HISTOGRAMS: u32 = tag(4, LEN);
-    let mut marks = a.begin(&r)?;
+    let mut offsets = a.begin(&r)?;
     plain_labels(&mut r, a.labels, a.limits.labels_per_series);
     loop {
         match r.next_tag()? {
-            0 => return a.end(&r, &marks, 0),
+            0 => return a.end(&r, &offsets, 0),
             LABELS => label(&mut r, a.labels, a.limits.labels_per_series)?,
             SAMPLES => {
                 let row = sample(r.message()?).map_err(|e| e.inside("Sample"))?;
                 a.sample(&r, row)?;
             }
             EXEMPLARS => exemplar(r.message()?, a).map_err(|e| e.inside("Exemplar"))?,
-            HISTOGRAMS => histogram(r.message()?, a, &mut marks)?,
+            HISTOGRAMS => histogram(r.message()?, a, &mut offsets)?,
             other => r.skip(other, &[1, 2, 3, 4])?,
         }
     }
 }
 
-fn histogram(message: Reader<'_>, a: &mut Assembly<'_>, marks: &mut Marks) -> Wire<()> {
-    a.histogram(message, false, marks)
+fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>, offsets: &mut SeriesOffsets) -> WireResult<()> {
+    a.histogram(message, false, offsets)
 }
 
 /// Reads one label into `writer`, then resumes the fast path.
 #[inline]
-fn label(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) -> Wire<()> {
+fn label(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) -> WireResult<()> {
     let (name, value) = any_label(r.message()?).map_err(|e| e.inside("Label"))?;
     writer.push(r.data(), name, value, limit);
     plain_labels(r, writer, limit);
@@ -78,12 +78,12 @@ fn label(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) -> Wire<()>
 
 /// Reads labels, including their tags, for as long as the fast path applies.
 #[inline]
-fn plain_labels(r: &mut Reader<'_>, writer: &mut LabelWriter, limit: usize) {
+fn plain_labels(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) {
     let pos = writer.push_plain(r.data(), r.pos(), r.end(), limit);
     r.seek(pos);
 }
 
-fn any_label(mut r: Reader<'_>) -> Wire<(Place, Place)> {
+fn any_label(mut r: ProtoReader<'_>) -> WireResult<(TextRange, TextRange)> {
     const NAME: u32 = tag(1, LEN);
     const VALUE: u32 = tag(2, LEN);
     let (mut name, mut value) = ((0, 0), (0, 0));
@@ -98,7 +98,7 @@ fn any_label(mut r: Reader<'_>) -> Wire<(Place, Place)> {
 }
 
 #[inline]
-fn sample(mut r: Reader<'_>) -> Wire<SampleRow> {
+fn sample(mut r: ProtoReader<'_>) -> WireResult<SampleRow> {
     const VALUE: u32 = tag(1, FIXED64);
     const TIMESTAMP: u32 = tag(2, VARINT);
     let mut row = SampleRow { t: 0, v: 0.0, start: 0 };
@@ -112,7 +112,7 @@ fn sample(mut r: Reader<'_>) -> Wire<SampleRow> {
     }
 }
 
-fn exemplar(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Wire<()> {
+fn exemplar(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     const LABELS: u32 = tag(1, LEN);
     const VALUE: u32 = tag(2, FIXED64);
     const TIMESTAMP: u32 = tag(3, VARINT);
@@ -129,7 +129,7 @@ fn exemplar(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Wire<()> {
     }
 }
 
-fn metadata(mut r: Reader<'_>, a: &mut Assembly<'_>) -> Wire<()> {
+fn metadata(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     const TYPE: u32 = tag(1, VARINT);
     const FAMILY: u32 = tag(2, LEN);
     const HELP: u32 = tag(4, LEN);

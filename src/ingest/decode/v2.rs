@@ -9,9 +9,9 @@
 
 use hashbrown::HashSet;
 
-use super::assembly::Assembly;
+use super::assembly::BatchAssembler;
 use super::labels::LabelWriter;
-use super::wire::{FIXED64, Fault, LEN, Reader, VARINT, Wire, WireError, tag};
+use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireError, WireErrorKind, WireResult, tag};
 use crate::ingest::outcome::Reason;
 use crate::model::{METRIC_NAME, MetricType, SampleRow};
 
@@ -24,7 +24,7 @@ const OTHER_VERSION: [u32; 2] = [tag(1, LEN), tag(3, LEN)];
 #[derive(Default)]
 pub(super) struct Symbols {
     /// Byte range of each symbol in the request.
-    places: Vec<(u32, u32)>,
+    ranges: Vec<(u32, u32)>,
     /// Label references of the current series: name, value, name, value, …
     refs: Vec<u32>,
     exemplar_refs: Vec<u32>,
@@ -34,39 +34,39 @@ pub(super) struct Symbols {
 
 impl Symbols {
     pub(super) fn heap_bytes(&self) -> usize {
-        8 * self.places.capacity()
+        8 * self.ranges.capacity()
             + 24 * self.seen.capacity()
             + 4 * (self.refs.capacity() + self.exemplar_refs.capacity())
     }
 
     /// Collects the symbols of the whole request, stepping over the series.
-    fn collect(&mut self, mut r: Reader<'_>, limit: usize) -> Wire<()> {
-        self.places.clear();
+    fn collect(&mut self, mut r: ProtoReader<'_>, limit: usize) -> WireResult<()> {
+        self.ranges.clear();
         self.seen.clear();
         loop {
             match r.next_tag()? {
                 0 => return Ok(()),
                 SYMBOLS => {
-                    if self.places.len() >= limit {
-                        return r.fail(Fault::TooMany { what: "symbols", limit });
+                    if self.ranges.len() >= limit {
+                        return r.fail(WireErrorKind::TooMany { what: "symbols", limit });
                     }
                     let (from, to) = r.span()?;
-                    self.places.push((from as u32, to as u32));
+                    self.ranges.push((from as u32, to as u32));
                 }
                 other if OTHER_VERSION.contains(&other) => {
-                    return r.fail(Fault::OtherVersion { declared: "2.0", found: "1.0" });
+                    return r.fail(WireErrorKind::OtherVersion { declared: "2.0", found: "1.0" });
                 }
                 other => r.skip(other, &[4])?,
             }
         }
     }
 
-    fn place(&self, index: u32) -> Option<(usize, usize)> {
-        self.places.get(index as usize).map(|&(from, to)| (from as usize, to as usize))
+    fn range(&self, index: u32) -> Option<(usize, usize)> {
+        self.ranges.get(index as usize).map(|&(from, to)| (from as usize, to as usize))
     }
 
     fn text<'a>(&self, data: &'a [u8], index: u32) -> Option<&'a str> {
-        let (from, to) = self.place(index)?;
+        let (from, to) = self.range(index)?;
         std::str::from_utf8(&data[from..to]).ok()
     }
 }
@@ -80,7 +80,11 @@ struct MetadataRefs {
 }
 
 /// Decodes a request; an error comes with the index of the series it was found in.
-pub(super) fn decode(r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Result<(), (Option<usize>, WireError)> {
+pub(super) fn decode(
+    r: ProtoReader<'_>,
+    s: &mut Symbols,
+    a: &mut BatchAssembler<'_>,
+) -> Result<(), (Option<usize>, WireError)> {
     let outside = |e: WireError| (None, e.inside("Request"));
     s.collect(r, a.limits.symbols).map_err(outside)?;
     let mut r = r;
@@ -98,14 +102,14 @@ pub(super) fn decode(r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Re
     }
 }
 
-fn series(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> {
+fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     const SAMPLES: u32 = tag(2, LEN);
     const HISTOGRAMS: u32 = tag(3, LEN);
     const EXEMPLARS: u32 = tag(4, LEN);
     const METADATA: u32 = tag(5, LEN);
     const CREATED: u32 = tag(6, VARINT);
-    let mut marks = a.begin(&r)?;
-    let (mut created, mut metadata, mut named) = (0, None, 0);
+    let mut offsets = a.begin(&r)?;
+    let (mut created, mut metadata, mut resolved) = (0, None, 0);
     s.refs.clear();
     loop {
         match r.next_tag()? {
@@ -116,11 +120,11 @@ fn series(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> 
                 a.sample(&r, row)?;
             }
             HISTOGRAMS => {
-                name(r.data(), s, a, &mut named);
-                a.histogram(r.message()?, true, &mut marks)?;
+                name(r.data(), s, a, &mut resolved);
+                a.histogram(r.message()?, true, &mut offsets)?;
             }
             EXEMPLARS => {
-                name(r.data(), s, a, &mut named);
+                name(r.data(), s, a, &mut resolved);
                 exemplar(r.message()?, s, a).map_err(|e| e.inside("Exemplar"))?;
             }
             METADATA => {
@@ -130,8 +134,8 @@ fn series(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> 
             other => r.skip(other, &[1, 2, 3, 4, 5, 6])?,
         }
     }
-    name(r.data(), s, a, &mut named);
-    a.end(&r, &marks, created)?;
+    name(r.data(), s, a, &mut resolved);
+    a.end(&r, &offsets, created)?;
     match metadata {
         Some(m) => add_metadata(&r, s, &m, a),
         None => Ok(()),
@@ -141,8 +145,8 @@ fn series(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> 
 /// Writes the labels of the current series, unless no reference was added since the `resolved` ones. It runs before
 /// histograms and exemplars, which usually follow the labels, because their rejection messages include the labels.
 #[inline]
-fn name(data: &[u8], s: &Symbols, a: &mut Assembly<'_>, named: &mut usize) {
-    if std::mem::replace(named, s.refs.len()) != s.refs.len() {
+fn name(data: &[u8], s: &Symbols, a: &mut BatchAssembler<'_>, resolved: &mut usize) {
+    if std::mem::replace(resolved, s.refs.len()) != s.refs.len() {
         a.labels.start();
         resolve(data, s, &s.refs, a.labels, a.limits.labels_per_series);
     }
@@ -153,7 +157,7 @@ const SINGLE: u32 = tag(1, VARINT);
 
 /// Reads label references. Keeps at most `limit + 1`, so that [`resolve`] can detect an overflow.
 #[inline]
-fn references(r: &mut Reader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> Wire<()> {
+fn references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> WireResult<()> {
     if t == SINGLE {
         let reference = r.varint()? as u32;
         if into.len() <= limit {
@@ -182,7 +186,7 @@ fn resolve(data: &[u8], s: &Symbols, refs: &[u32], writer: &mut LabelWriter, lim
         return writer.refuse(Reason::LabelInvalid);
     }
     for &[name, value] in pairs {
-        let (Some(name), Some(value)) = (s.place(name), s.place(value)) else {
+        let (Some(name), Some(value)) = (s.range(name), s.range(value)) else {
             return writer.refuse(Reason::LabelInvalid);
         };
         writer.push(data, name, value, limit);
@@ -190,7 +194,7 @@ fn resolve(data: &[u8], s: &Symbols, refs: &[u32], writer: &mut LabelWriter, lim
 }
 
 #[inline]
-fn sample(mut r: Reader<'_>) -> Wire<SampleRow> {
+fn sample(mut r: ProtoReader<'_>) -> WireResult<SampleRow> {
     const VALUE: u32 = tag(1, FIXED64);
     const TIMESTAMP: u32 = tag(2, VARINT);
     const START: u32 = tag(3, VARINT);
@@ -206,7 +210,7 @@ fn sample(mut r: Reader<'_>) -> Wire<SampleRow> {
     }
 }
 
-fn exemplar(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()> {
+fn exemplar(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     const VALUE: u32 = tag(2, FIXED64);
     const TIMESTAMP: u32 = tag(3, VARINT);
     let (mut t, mut v) = (0, 0.0);
@@ -225,7 +229,7 @@ fn exemplar(mut r: Reader<'_>, s: &mut Symbols, a: &mut Assembly<'_>) -> Wire<()
     a.exemplar(&r, t, v)
 }
 
-fn metadata_refs(mut r: Reader<'_>, into: &mut MetadataRefs) -> Wire<()> {
+fn metadata_refs(mut r: ProtoReader<'_>, into: &mut MetadataRefs) -> WireResult<()> {
     const TYPE: u32 = tag(1, VARINT);
     const HELP: u32 = tag(3, VARINT);
     const UNIT: u32 = tag(4, VARINT);
@@ -241,12 +245,12 @@ fn metadata_refs(mut r: Reader<'_>, into: &mut MetadataRefs) -> Wire<()> {
 }
 
 /// Adds a series' metadata, once per request (senders repeat it with every series of a family).
-fn add_metadata(r: &Reader<'_>, s: &mut Symbols, m: &MetadataRefs, a: &mut Assembly<'_>) -> Wire<()> {
+fn add_metadata(r: &ProtoReader<'_>, s: &mut Symbols, m: &MetadataRefs, a: &mut BatchAssembler<'_>) -> WireResult<()> {
     if m.kind == 0 && m.help == 0 && m.unit == 0 {
         return Ok(());
     }
     let data = r.data();
-    let is_name = |index: u32| s.place(index).is_some_and(|(from, to)| &data[from..to] == METRIC_NAME.as_bytes());
+    let is_name = |index: u32| s.range(index).is_some_and(|(from, to)| &data[from..to] == METRIC_NAME.as_bytes());
     let Some(&[_, name]) = s.refs.as_chunks::<2>().0.iter().find(|pair| is_name(pair[0])) else { return Ok(()) };
     if !s.seen.insert((name, m.help, m.unit, m.kind)) {
         return Ok(());

@@ -24,7 +24,7 @@ pub(super) const fn tag(field: u32, wire_type: u32) -> u32 {
 
 /// The kind of a wire format error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum WireErrorKind {
     /// The buffer ends inside a value.
     Truncated,
     /// A varint longer than ten bytes or larger than 64 bits.
@@ -56,7 +56,7 @@ pub enum Fault {
     },
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for WireErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Truncated => f.write_str("the message ends inside a value"),
@@ -82,7 +82,7 @@ pub struct WireError {
     pub field: u32,
     /// Byte offset in the decompressed request.
     pub offset: usize,
-    pub fault: Fault,
+    pub fault: WireErrorKind,
 }
 
 impl WireError {
@@ -96,18 +96,18 @@ impl WireError {
     }
 }
 
-pub(super) type Wire<T> = Result<T, WireError>;
+pub(super) type WireResult<T> = Result<T, WireError>;
 
 /// A reader of one message inside the buffer `data`.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a> {
+pub(super) struct ProtoReader<'a> {
     data: &'a [u8],
     pos: usize,
     end: usize,
     field: u32,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ProtoReader<'a> {
     /// A reader of the whole buffer as one message.
     pub(super) fn new(data: &'a [u8]) -> Self {
         Self { data, pos: 0, end: data.len(), field: 0 }
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
 
     /// Returns an error at the current offset.
     #[cold]
-    pub(super) fn fail<T>(&self, fault: Fault) -> Wire<T> {
+    pub(super) fn fail<T>(&self, fault: WireErrorKind) -> WireResult<T> {
         Err(WireError { message: "", field: self.field, offset: self.pos, fault })
     }
 
@@ -153,7 +153,7 @@ impl<'a> Reader<'a> {
 
     /// The next field's tag, or 0 at the end of the message.
     #[inline]
-    pub(super) fn next_tag(&mut self) -> Wire<u32> {
+    pub(super) fn next_tag(&mut self) -> WireResult<u32> {
         if self.at_end() {
             return Ok(0);
         }
@@ -161,14 +161,14 @@ impl<'a> Reader<'a> {
         let raw = self.varint()?;
         if raw < 8 || raw > u64::from(u32::MAX) {
             self.pos = at;
-            return self.fail(Fault::Tag(raw));
+            return self.fail(WireErrorKind::Tag(raw));
         }
         self.field = (raw >> 3) as u32;
         Ok(raw as u32)
     }
 
     #[inline]
-    pub(super) fn varint(&mut self) -> Wire<u64> {
+    pub(super) fn varint(&mut self) -> WireResult<u64> {
         match self.data[..self.end].get(self.pos) {
             Some(&byte) if byte < 0x80 => {
                 self.pos += 1;
@@ -178,51 +178,51 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn long_varint(&mut self) -> Wire<u64> {
+    fn long_varint(&mut self) -> WireResult<u64> {
         let bytes = self.rest();
         let mut value = 0u64;
         for (i, &byte) in bytes.iter().take(10).enumerate() {
             value |= u64::from(byte & 0x7f) << (7 * i);
             if byte < 0x80 {
                 if i == 9 && byte > 1 {
-                    return self.fail(Fault::Varint);
+                    return self.fail(WireErrorKind::Varint);
                 }
                 self.pos += i + 1;
                 return Ok(value);
             }
         }
-        self.fail(if bytes.len() < 10 { Fault::Truncated } else { Fault::Varint })
+        self.fail(if bytes.len() < 10 { WireErrorKind::Truncated } else { WireErrorKind::Varint })
     }
 
-    pub(super) fn zigzag(&mut self) -> Wire<i64> {
+    pub(super) fn zigzag(&mut self) -> WireResult<i64> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
     /// A zigzag-encoded varint of a 32-bit field; higher bits are dropped, as every implementation does.
-    pub(super) fn zigzag32(&mut self) -> Wire<i32> {
+    pub(super) fn zigzag32(&mut self) -> WireResult<i32> {
         let n = self.varint()? as u32;
         Ok((n >> 1) as i32 ^ -((n & 1) as i32))
     }
 
     #[inline]
-    pub(super) fn double(&mut self) -> Wire<f64> {
+    pub(super) fn double(&mut self) -> WireResult<f64> {
         match self.rest().first_chunk::<8>() {
             Some(bytes) => {
                 self.pos += 8;
                 Ok(f64::from_le_bytes(*bytes))
             }
-            None => self.fail(Fault::Truncated),
+            None => self.fail(WireErrorKind::Truncated),
         }
     }
 
     /// Skips a length-delimited field and returns its byte range.
     #[inline]
-    pub(super) fn span(&mut self) -> Wire<(usize, usize)> {
+    pub(super) fn span(&mut self) -> WireResult<(usize, usize)> {
         let len = self.varint()?;
         let left = self.end - self.pos;
         if len > left as u64 {
-            return self.fail(Fault::Length { declared: len, left });
+            return self.fail(WireErrorKind::Length { declared: len, left });
         }
         let from = self.pos;
         self.pos += len as usize;
@@ -231,30 +231,30 @@ impl<'a> Reader<'a> {
 
     /// A length-delimited field as a message of its own.
     #[inline]
-    pub(super) fn message(&mut self) -> Wire<Reader<'a>> {
+    pub(super) fn message(&mut self) -> WireResult<ProtoReader<'a>> {
         let (pos, end) = self.span()?;
-        Ok(Reader { data: self.data, pos, end, field: 0 })
+        Ok(ProtoReader { data: self.data, pos, end, field: 0 })
     }
 
     /// A length-delimited field as bytes.
     #[inline]
-    pub(super) fn bytes(&mut self) -> Wire<&'a [u8]> {
+    pub(super) fn bytes(&mut self) -> WireResult<&'a [u8]> {
         let (from, to) = self.span()?;
         Ok(&self.data[from..to])
     }
 
     /// A length-delimited field as text.
-    pub(super) fn text(&mut self) -> Wire<&'a str> {
+    pub(super) fn text(&mut self) -> WireResult<&'a str> {
         let at = *self;
-        std::str::from_utf8(self.bytes()?).or_else(|_| at.fail(Fault::Utf8))
+        std::str::from_utf8(self.bytes()?).or_else(|_| at.fail(WireErrorKind::Utf8))
     }
 
     /// Skips a field whose tag was just read. `known` lists the schema's field numbers. The caller handles their
     /// correct wire types, so a known field here is an error.
-    pub(super) fn skip(&mut self, tag: u32, known: &[u32]) -> Wire<()> {
+    pub(super) fn skip(&mut self, tag: u32, known: &[u32]) -> WireResult<()> {
         let wire_type = tag & 7;
         if known.contains(&(tag >> 3)) {
-            return self.fail(Fault::WireType(wire_type));
+            return self.fail(WireErrorKind::WireType(wire_type));
         }
         match wire_type {
             VARINT => self.varint().map(drop),
@@ -262,13 +262,13 @@ impl<'a> Reader<'a> {
             FIXED64 => self.advance(8),
             FIXED32 => self.advance(4),
             // Groups were deprecated in 2008; no remote write sender uses them.
-            other => self.fail(Fault::WireType(other)),
+            other => self.fail(WireErrorKind::WireType(other)),
         }
     }
 
-    fn advance(&mut self, n: usize) -> Wire<()> {
+    fn advance(&mut self, n: usize) -> WireResult<()> {
         if self.end - self.pos < n {
-            return self.fail(Fault::Truncated);
+            return self.fail(WireErrorKind::Truncated);
         }
         self.pos += n;
         Ok(())
@@ -282,31 +282,31 @@ mod tests {
     #[test]
     fn reads_varints_up_to_64_bits_and_no_further() {
         let max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        assert_eq!(Reader::new(&max).varint(), Ok(u64::MAX));
+        assert_eq!(ProtoReader::new(&max).varint(), Ok(u64::MAX));
         let mut over = max;
         over[9] = 2;
-        assert_eq!(Reader::new(&over).varint().unwrap_err().fault, Fault::Varint);
-        assert_eq!(Reader::new(&[0xff; 11]).varint().unwrap_err().fault, Fault::Varint);
-        assert_eq!(Reader::new(&[0x80]).varint().unwrap_err().fault, Fault::Truncated);
+        assert_eq!(ProtoReader::new(&over).varint().unwrap_err().fault, WireErrorKind::Varint);
+        assert_eq!(ProtoReader::new(&[0xff; 11]).varint().unwrap_err().fault, WireErrorKind::Varint);
+        assert_eq!(ProtoReader::new(&[0x80]).varint().unwrap_err().fault, WireErrorKind::Truncated);
     }
 
     #[test]
     fn lengths_never_leave_the_enclosing_message() {
         // A message of three bytes whose inner field claims five, in a buffer that has them.
         let data = [3, 0x0a, 5, b'x', b'y', b'z', b'w', b'v'];
-        let mut inner = Reader::new(&data).message().unwrap();
+        let mut inner = ProtoReader::new(&data).message().unwrap();
         assert_eq!(inner.next_tag(), Ok(tag(1, LEN)));
         let error = inner.bytes().unwrap_err();
-        assert_eq!((error.field, error.offset, error.fault), (1, 3, Fault::Length { declared: 5, left: 1 }));
+        assert_eq!((error.field, error.offset, error.fault), (1, 3, WireErrorKind::Length { declared: 5, left: 1 }));
     }
 
     #[test]
     fn refuses_groups_and_known_fields_of_another_type() {
         for (bytes, wire_type) in [(&[0x0b][..], 3), (&[0x0c], 4), (&[0x0f], 7), (&[0x08, 1], 0)] {
-            let mut r = Reader::new(bytes);
+            let mut r = ProtoReader::new(bytes);
             let tag = r.next_tag().unwrap();
-            assert_eq!(r.skip(tag, &[1]).unwrap_err().fault, Fault::WireType(wire_type));
+            assert_eq!(r.skip(tag, &[1]).unwrap_err().fault, WireErrorKind::WireType(wire_type));
         }
-        assert_eq!(Reader::new(&[0]).next_tag().unwrap_err().fault, Fault::Tag(0));
+        assert_eq!(ProtoReader::new(&[0]).next_tag().unwrap_err().fault, WireErrorKind::Tag(0));
     }
 }

@@ -109,26 +109,26 @@ proptest! {
 }
 
 #[test]
-fn a_section_of_another_node_is_taken_only_if_all_of_it_can_be_read_and_it_makes_no_series() {
+fn a_forwarded_section_must_decode_and_create_no_series() {
     let mut section = SectionBuilder::default();
     section.float(SeriesRef::Known(7), &SampleRow { t: 5, v: 1.5, start: 0 });
     let good = section.finish("t", 0);
-    assert!(check_known(&good).is_ok());
+    assert!(validate_forwarded(&good).is_ok());
     for cut in 0..good.len() {
-        assert!(check_known(&good[..cut]).is_err(), "cut off at {cut}");
+        assert!(validate_forwarded(&good[..cut]).is_err(), "cut off at {cut}");
     }
     let mut section = SectionBuilder::default();
     let new = section.new_series(1, "\u{1}a\u{1}b");
     section.float(new, &SampleRow { t: 5, v: 1.5, start: 0 });
-    assert!(check_known(&section.finish("t", 0)).is_err());
+    assert!(validate_forwarded(&section.finish("t", 0)).is_err());
     let mut section = SectionBuilder::default();
     section.float(SeriesRef::Known(7), &SampleRow { t: 5, v: 1.5, start: 0 });
-    assert!(check_known(&section.finish("..", 0)).is_err());
+    assert!(validate_forwarded(&section.finish("..", 0)).is_err());
 }
 
 /// The logs of running nodes contain entries in this format.
 #[test]
-fn entries_of_the_release_before_are_read() {
+fn reads_entries_of_the_previous_release() {
     let mut b = SectionBuilder::default();
     let new = b.new_series(7, "\u{1}a\u{1}1");
     b.float(SeriesRef::Known(900), &SampleRow { t: 1_700_000_000_000, v: -0.0, start: 0 });

@@ -9,14 +9,14 @@ use crate::config::{Config, LiveConfig};
 use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
-use crate::ingest::distributor::{Distributor, Ways};
+use crate::ingest::distributor::{Distributor, DistributorContext};
 use crate::ingest::exposition::push;
 use crate::ingest::flush::{FlushOptions, Flusher};
 use crate::ingest::gate::{Gate, GateOptions};
 use crate::ingest::history::HistoryWriter;
 use crate::ingest::outcome::{self, Reason, Rejections};
-use crate::ingest::rates::Rates;
-use crate::ingest::rooms::Rooms;
+use crate::ingest::rates::RateLimiter;
+use crate::ingest::rooms::SeriesQuotas;
 use crate::ingest::series_budget::SeriesBudgets;
 use crate::ingest::shard::{ShardMachine, ShardState};
 use crate::ingest::{Shards, metrics};
@@ -47,7 +47,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
     let raft_metrics = raft::Metrics::register(&mut registry);
     let options = HostOptions { segment_bytes: 64 << 10, ..HostOptions::new("/node", NodeId(1)) };
     let host = Host::open(options, disk, clock(), Arc::new(SeededRng::new(3)), raft_metrics).await.unwrap();
-    let (machine, views) = meta::Machine::new();
+    let (machine, views) = meta::MetaMachine::new();
     let group = host.start_group(META, Box::new(machine), Bootstrap::SingleVoter).await.unwrap();
     let init = Init {
         cluster: ClusterId(uuid::Uuid::from_u128(1)),
@@ -68,7 +68,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         shards.add(Arc::new(Shard::new(id, state, group)));
     }
     let metrics = metrics::Metrics::register(&mut registry);
-    let nobody = |_, _| panic!("a leader must not forward rows");
+    let never_send = |_, _| panic!("a leader must not forward rows");
     let flusher = Flusher {
         shards: shards.clone(),
         meta: meta::Client { group, views: views.clone(), peers: Peers::default(), clock: clock() },
@@ -79,31 +79,31 @@ async fn leader(inflight_bytes: u64) -> Leader {
         options: FlushOptions { late_interval: Duration::ZERO, out_of_order_ms: 0, pressure_bytes: u64::MAX },
         metrics: metrics.clone(),
         pass: tokio::sync::Mutex::default(),
-        wanted: tokio::sync::Notify::new(),
+        trigger: tokio::sync::Notify::new(),
     };
     let mut config = Config::default();
     config.limits.max_global_series_per_user = LIMIT;
     let bounds = GateOptions { inflight_bytes, head_bytes: 1 << 30, backlog_bytes: u64::MAX };
-    let (flusher, rooms_shards) = (Arc::new(flusher), shards.clone());
+    let (flusher, quota_shards) = (Arc::new(flusher), shards.clone());
     let ingest = Ingest {
         config: config.into(),
-        distributor: Distributor::new(ways(NodeId(1), views.clone(), shards, Arc::new(nobody), &metrics)),
+        distributor: Distributor::new(context(NodeId(1), views.clone(), shards, Arc::new(never_send), &metrics)),
         history: HistoryWriter::start(Arc::clone(&flusher), NodeId(1), LiveConfig::default()),
         stored: Default::default(),
         elections: Default::default(),
         flusher,
-        rooms: Rooms {
+        quotas: SeriesQuotas {
             me: NodeId(1),
             views: views.clone(),
-            pulses: Default::default(),
-            shards: rooms_shards,
+            probes: Default::default(),
+            shards: quota_shards,
             budgets: budgets.clone(),
             clock: clock(),
-            ask: Arc::new(|_, _| Box::pin(async { None })),
-            homes: Default::default(),
+            send: Arc::new(|_, _| Box::pin(async { None })),
+            coordinators: Default::default(),
             number: Default::default(),
         },
-        rates: Arc::new(Rates::new(clock())),
+        rates: Arc::new(RateLimiter::new(clock())),
         senders: Default::default(),
         gate: Gate::new(bounds, metrics.clone()),
         budgets,
@@ -116,15 +116,25 @@ async fn leader(inflight_bytes: u64) -> Leader {
     Leader { ingest: Arc::new(ingest), host, views }
 }
 
-fn ways(
+fn context(
     me: NodeId,
     views: Views,
     shards: Shards,
     send: crate::ingest::distributor::SendRows,
     metrics: &metrics::Metrics,
-) -> Ways {
+) -> DistributorContext {
     let (clock, rng, timeout) = (clock(), Arc::new(SeededRng::new(1)), Duration::from_secs(60));
-    Ways { me, views, shards, send, pulses: Default::default(), timeout, clock, rng, metrics: metrics.clone() }
+    DistributorContext {
+        me,
+        views,
+        shards,
+        send,
+        probes: Default::default(),
+        timeout,
+        clock,
+        rng,
+        metrics: metrics.clone(),
+    }
 }
 
 /// A node without shards that sends everything to the leader.
@@ -135,7 +145,7 @@ fn other(leader: &Leader) -> Distributor {
         let ingest = Arc::clone(&ingest);
         Box::pin(async move { Ok::<_, PeerError>(ingest.append_rows(request).await) })
     });
-    Distributor::new(ways(NodeId(2), leader.views.clone(), Shards::default(), send, &leader.ingest.metrics))
+    Distributor::new(context(NodeId(2), leader.views.clone(), Shards::default(), send, &leader.ingest.metrics))
 }
 
 fn batch(series: std::ops::Range<u32>, value: f64) -> Batch {
@@ -151,14 +161,14 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
     let tenant = TenantId::anonymous();
     // The sender's series limit is ignored: only the leader has the series counts.
     let budget = SeriesBudgets::default().of(&tenant);
-    let request = Request {
+    let request = IngestRequest {
         tenant: &tenant,
         batch,
         out_of_order_ms: 60_000,
         budget: &budget,
         series_limit: 1,
-        rooms: None,
-        takes_series: true,
+        quotas: None,
+        accepts_new_series: true,
         in_order_ms: None,
     };
     distributor.append(request).await
@@ -171,7 +181,7 @@ async fn rows_from_another_node_are_stored_as_if_they_had_come_here() {
     let outcome = append(&other, &batch(0..4, 1.0)).await.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.total()), (4, 0));
     let held = |leader: &Leader| {
-        let shards = leader.ingest.distributor.ways.shards.all();
+        let shards = leader.ingest.distributor.context.shards.all();
         shards.iter().map(|s| s.state.read().series_of(&TenantId::anonymous())).collect::<Vec<_>>()
     };
     assert!(held(&leader).iter().all(|n| *n > 0), "every shard has some: {:?}", held(&leader));
@@ -190,10 +200,10 @@ async fn rows_from_another_node_are_stored_as_if_they_had_come_here() {
 }
 
 #[tokio::test]
-async fn others_are_asked_once_a_leader_here_has_refused() {
+async fn other_nodes_are_tried_after_the_local_leader_fails() {
     let leader = leader(1 << 20).await;
     let distributor = &leader.ingest.distributor;
-    let shard = &distributor.ways.shards.all()[0];
+    let shard = &distributor.context.shards.all()[0];
     let placed = |is_refused| distributor.known(shard.group.id(), Some(shard), is_refused).placed;
     assert_eq!([placed(false), placed(true)], [vec![], vec![NodeId(1)]]);
     leader.host.shutdown().await;
@@ -227,7 +237,7 @@ async fn a_sample_from_a_clock_that_was_ahead_makes_no_others_late() {
 }
 
 #[tokio::test]
-async fn full_heads_take_known_series_and_those_that_a_flush_took_out() {
+async fn full_heads_accept_existing_and_recently_retired_series() {
     let leader = leader(1 << 20).await;
     let store = async |series: std::ops::Range<u32>| {
         let stored = leader.ingest.store(&TenantId::anonymous(), &mut batch(series, 1.0), Rejections::default()).await;
@@ -237,7 +247,7 @@ async fn full_heads_take_known_series_and_those_that_a_flush_took_out() {
     assert_eq!(store(0..2).await, (2, 0));
     leader.ingest.gate.observe((1 << 30) + 1, 0);
     assert_eq!(store(1..3).await, (1, 1));
-    for shard in leader.ingest.distributor.ways.shards.all().iter() {
+    for shard in leader.ingest.distributor.context.shards.all().iter() {
         let start = crate::model::time::window_start(NOW);
         shard.group.propose(crate::ingest::entry::close_entry(start)).await.unwrap();
         shard.group.propose(crate::ingest::entry::flushed_entry(1, &[])).await.unwrap();
@@ -248,7 +258,7 @@ async fn full_heads_take_known_series_and_those_that_a_flush_took_out() {
 }
 
 #[tokio::test]
-async fn rows_are_refused_for_want_of_room_before_they_are_unpacked() {
+async fn an_overloaded_leader_rejects_rows_before_unpacking() {
     let leader = leader(1000).await;
     let _taken = leader.ingest.gate.enter(990).unwrap();
     let e = append(&other(&leader), &batch(0..4, 1.0)).await.unwrap_err();
@@ -284,14 +294,14 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
     // Send all rows to one shard, although some belong to the other.
     let (tenant, budget) = (TenantId::anonymous(), SeriesBudgets::default().of(&TenantId::anonymous()));
     let batch = batch(0..8, 1.0);
-    let request = Request {
+    let request = IngestRequest {
         tenant: &tenant,
         batch: &batch,
         out_of_order_ms: 0,
         budget: &budget,
         series_limit: 0,
-        rooms: None,
-        takes_series: true,
+        quotas: None,
+        accepts_new_series: true,
         in_order_ms: None,
     };
     let group = shard_group(Epoch(1), ShardId(0));

@@ -48,31 +48,31 @@ fn batch(series: &[(Vec<(String, String)>, Content)], metadata: &[String]) -> Ba
     b
 }
 
-fn packed(batch: &Batch, rows: &[u32]) -> Packed {
+fn packed(batch: &Batch, rows: &[u32]) -> PackedRows {
     let (tenant, budget) = (TenantId::new(TENANT).unwrap(), Arc::new(SeriesBudget::default()));
-    let request = Request {
+    let request = IngestRequest {
         tenant: &tenant,
         batch,
         out_of_order_ms: 77,
         budget: &budget,
         series_limit: 0,
-        rooms: None,
-        takes_series: true,
+        quotas: None,
+        accepts_new_series: true,
         in_order_ms: None,
     };
     let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
     pack(request, GroupId(1), rows, &metadata).unwrap()
 }
 
-fn unpacked(packed: Packed) -> Result<Batch, Malformed> {
+fn unpacked(packed: PackedRows) -> Result<Batch, Malformed> {
     let bytes = unpack(packed.bytes, packed.uncompressed)?;
     let mut batch = Batch::default();
-    Rows::read(&bytes)?.decode(&mut batch)?;
+    ForwardedRows::read(&bytes)?.decode(&mut batch)?;
     Ok(batch)
 }
 
 /// The contents of a series, independent of its position in the batch.
-fn said(batch: &Batch, row: &SeriesRow) -> impl PartialEq + std::fmt::Debug + use<> {
+fn contents_of(batch: &Batch, row: &SeriesRow) -> impl PartialEq + std::fmt::Debug + use<> {
     let samples: Vec<_> = batch.samples_of(row).iter().map(|s| (s.t, s.v.to_bits(), s.start)).collect();
     (
         batch.labels_of(row).to_owned(),
@@ -99,20 +99,20 @@ proptest! {
         let rows: Vec<u32> = (0..series.len() as u32).filter(|n| left_out >> n & 1 == 0).collect();
         let packed = packed(&batch, &rows);
         let bytes = unpack(packed.bytes.clone(), packed.uncompressed).unwrap();
-        let head = Rows::read(&bytes).unwrap();
+        let head = ForwardedRows::read(&bytes).unwrap();
         prop_assert_eq!((head.tenant(), head.out_of_order_ms()), (TENANT, 77));
         let back = unpacked(packed).unwrap();
-        let sent: Vec<_> = rows.iter().map(|n| said(&batch, &batch.series[*n as usize])).collect();
-        prop_assert_eq!(back.series.iter().map(|row| said(&back, row)).collect::<Vec<_>>(), sent);
+        let sent: Vec<_> = rows.iter().map(|n| contents_of(&batch, &batch.series[*n as usize])).collect();
+        prop_assert_eq!(back.series.iter().map(|row| contents_of(&back, row)).collect::<Vec<_>>(), sent);
         prop_assert_eq!(back.metadata, batch.metadata);
     }
 
     #[test]
     fn any_bytes_are_rows_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..300), uncompressed in 0u64..600) {
-        let _ = unpacked(Packed { bytes: bytes.clone().into(), uncompressed });
+        let _ = unpacked(PackedRows { bytes: bytes.clone().into(), uncompressed });
         let mut versioned = vec![VERSION];
         versioned.extend(bytes);
-        let _ = unpacked(Packed { bytes: versioned.into(), uncompressed: 0 });
+        let _ = unpacked(PackedRows { bytes: versioned.into(), uncompressed: 0 });
     }
 
     #[test]
@@ -125,10 +125,10 @@ proptest! {
         let packed = packed(&batch, &rows);
         let mut bytes = packed.bytes.to_vec();
         damage.iter().for_each(|(at, byte)| { let at = at.index(bytes.len()); bytes[at] = *byte });
-        if let Ok(back) = unpacked(Packed { bytes: bytes.into(), uncompressed: packed.uncompressed }) {
+        if let Ok(back) = unpacked(PackedRows { bytes: bytes.into(), uncompressed: packed.uncompressed }) {
             for row in &back.series {
                 prop_assert!(is_canonical(back.labels_of(row)));
-                said(&back, row);
+                contents_of(&back, row);
             }
         }
     }
@@ -153,16 +153,16 @@ fn many_rows_are_compressed_and_few_are_not() {
 }
 
 #[test]
-fn lengths_that_lie_are_refused_before_memory_is_taken() {
+fn false_lengths_are_rejected_before_allocating() {
     let batch = scrape(2000);
     let all: Vec<u32> = (0..2000).collect();
     let good = packed(&batch, &all);
     for uncompressed in [good.uncompressed - 1, good.uncompressed + 1, u64::MAX] {
-        assert_eq!(unpacked(Packed { uncompressed, ..good.clone() }).unwrap_err().what, "compressed rows");
+        assert_eq!(unpacked(PackedRows { uncompressed, ..good.clone() }).unwrap_err().what, "compressed rows");
     }
     let mut bytes = vec![VERSION];
-    put_varint(&mut bytes, MOST_BYTES as u64 + 1);
-    assert_eq!(Rows::read(&bytes).err().unwrap().what, "label bytes");
+    put_varint(&mut bytes, MAX_BYTES as u64 + 1);
+    assert_eq!(ForwardedRows::read(&bytes).err().unwrap().what, "label bytes");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn labels_longer_than_announced_are_refused() {
         put_varint(&mut bytes, front.len() as u64);
         bytes.extend_from_slice(&front);
         bytes.extend(SectionBuilder::default().finish(TENANT, 0));
-        Rows::read(&bytes).unwrap().decode(&mut Batch::default())
+        ForwardedRows::read(&bytes).unwrap().decode(&mut Batch::default())
     };
     let all = 200 * label.canonical().len();
     assert!(read(all).is_ok());
@@ -191,14 +191,14 @@ fn labels_longer_than_announced_are_refused() {
 }
 
 #[test]
-fn rows_of_the_release_before_are_read() {
+fn reads_rows_of_the_previous_release() {
     let pairs = |pod: &str| vec![("__name__".to_owned(), "up".to_owned()), ("pod".to_owned(), pod.to_owned())];
     let content: Content = (vec![(1_700_000_000_000, 1.5f64.to_bits(), 9)], vec![(4, 2)], vec![5]);
     let batch = batch(&[(pairs("a-1"), content.clone()), (pairs("a-2"), content)], &["is it".to_owned()]);
     let packed = packed(&batch, &[0, 1]);
     assert_eq!(packed.uncompressed, 0);
     let kept = golden("rows_1.bin", &packed.bytes);
-    let back = unpacked(Packed { bytes: kept.into(), uncompressed: 0 }).unwrap();
-    let all = |batch: &Batch| batch.series.iter().map(|row| said(batch, row)).collect::<Vec<_>>();
+    let back = unpacked(PackedRows { bytes: kept.into(), uncompressed: 0 }).unwrap();
+    let all = |batch: &Batch| batch.series.iter().map(|row| contents_of(batch, row)).collect::<Vec<_>>();
     assert_eq!((all(&back), &back.metadata), (all(&batch), &batch.metadata));
 }

@@ -14,31 +14,31 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{NOBODY, ShardMachine, ShardState, SharedShard};
+use super::{NO_SERIES, ShardMachine, ShardState, SharedShard};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::entry::{Command, Section};
-use crate::ingest::reply::Refused;
+use crate::ingest::reply::RowRejection;
 use crate::ingest::series_budget::SeriesBudgets;
 use crate::model::SeriesId;
 use crate::raft::{SnapshotWriter, StateMachine};
 
 /// A shard state that is being rebuilt from a damaged log.
-pub struct Remains {
+pub struct SalvagedShard {
     state: SharedShard,
     machine: ShardMachine,
     budgets: SeriesBudgets,
     /// The first id that may have been assigned to more than one series.
-    unsure_from: Option<SeriesId>,
+    ambiguous_from: Option<SeriesId>,
     /// Samples dropped because their series could not be identified.
     pub lost_samples: u64,
 }
 
-impl Remains {
+impl SalvagedShard {
     pub fn new(seed: u64) -> Self {
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), seed))));
         let budgets = SeriesBudgets::default();
         let machine = ShardMachine::new(Arc::clone(&state), budgets.clone());
-        Self { state, machine, budgets, unsure_from: None, lost_samples: 0 }
+        Self { state, machine, budgets, ambiguous_from: None, lost_samples: 0 }
     }
 
     /// Replaces the state with a snapshot.
@@ -47,19 +47,19 @@ impl Remains {
     }
 
     /// Records that entries are missing at this point.
-    pub fn lose(&mut self) {
+    pub fn mark_gap(&mut self) {
         let next = self.state.read().head.next_series();
-        self.unsure_from.get_or_insert(next);
+        self.ambiguous_from.get_or_insert(next);
     }
 
     pub fn apply(&mut self, index: u64, entry: &Bytes) {
-        let Some(unsure_from) = self.unsure_from else {
+        let Some(ambiguous_from) = self.ambiguous_from else {
             self.machine.apply(index, entry);
             return;
         };
         match Command::decode(entry) {
             Ok(Command::Append(sections)) => {
-                self.lost_samples += sections.iter().map(|section| self.append(section, unsure_from)).sum::<u64>();
+                self.lost_samples += sections.iter().map(|section| self.append(section, ambiguous_from)).sum::<u64>();
             }
             Ok(Command::Seal) => drop(self.machine.apply(index, entry)),
             Ok(Command::Close { .. } | Command::Flushed { .. }) | Err(_) => {}
@@ -67,11 +67,11 @@ impl Remains {
     }
 
     /// Appends the samples whose series can be identified. Returns the number of dropped samples.
-    fn append(&self, section: &Section<'_>, unsure_from: SeriesId) -> u64 {
-        let known = |id: u32| if id < unsure_from.0 { SeriesId(id) } else { NOBODY };
-        let appended = self.state.write().append_of(section, &self.budgets, known);
+    fn append(&self, section: &Section<'_>, ambiguous_from: SeriesId) -> u64 {
+        let map_id = |id: u32| if id < ambiguous_from.0 { SeriesId(id) } else { NO_SERIES };
+        let appended = self.state.write().append_mapped(section, &self.budgets, map_id);
         let refused = appended.map_or_else(|_| Vec::new(), |reply| reply.refused);
-        refused.iter().filter(|(_, why)| *why == Refused::UnknownSeries).count() as u64
+        refused.iter().filter(|(_, rejection)| *rejection == RowRejection::UnknownSeries).count() as u64
     }
 
     /// The newest version of each table that the shard was flushed to, by tenant.
@@ -81,7 +81,7 @@ impl Remains {
 
     /// Returns a snapshot of the state. `flushed` is the shard's last flush sequence that the tables hold.
     pub fn finish(mut self, flushed: u64) -> io::Result<SnapshotWriter> {
-        if self.unsure_from.is_some() {
+        if self.ambiguous_from.is_some() {
             let ledger = &mut self.state.write().ledger;
             ledger.last_sequence = ledger.last_sequence.max(flushed);
         }
@@ -107,9 +107,9 @@ mod tests {
         append_entry([section.as_slice()].into_iter())
     }
 
-    fn times(remains: &Remains, name: &str) -> Vec<i64> {
+    fn times(salvaged: &SalvagedShard, name: &str) -> Vec<i64> {
         let tenant = TenantId::new("t").unwrap();
-        let found = remains.state.read().head.select(&tenant, &[Matcher::equal("__name__", name)], TimeRange::all());
+        let found = salvaged.state.read().head.select(&tenant, &[Matcher::equal("__name__", name)], TimeRange::all());
         let mut all = Vec::new();
         for series in found {
             let (mut cursor, mut out) = (series.into_cursor(), Columns::default());
@@ -122,24 +122,24 @@ mod tests {
 
     #[test]
     fn no_sample_goes_to_another_series_after_a_gap() {
-        let (known, new) = (SeriesRef::Known, SeriesRef::New);
-        let mut remains = Remains::new(1);
-        remains.apply(1, &entry(&["a"], &[(new(0), 1)]));
+        let (map_id, new) = (SeriesRef::Known, SeriesRef::New);
+        let mut salvaged = SalvagedShard::new(1);
+        salvaged.apply(1, &entry(&["a"], &[(new(0), 1)]));
         // An entry is lost, and with it the series whose id was 2.
-        remains.lose();
+        salvaged.mark_gap();
         let entries = [
-            entry(&["b"], &[(known(1), 3), (new(0), 3)]),
+            entry(&["b"], &[(map_id(1), 3), (new(0), 3)]),
             close_entry(0),
             flushed_entry(1, &[]),
-            entry(&[], &[(known(1), 4), (known(2), 4), (known(3), 4)]),
+            entry(&[], &[(map_id(1), 4), (map_id(2), 4), (map_id(3), 4)]),
         ];
-        (3..).zip(&entries).for_each(|(index, entry)| remains.apply(index, entry));
-        assert_eq!(times(&remains, "a"), [1, 3, 4]);
-        assert_eq!(times(&remains, "b"), [3], "its second sample may be that of the lost series");
-        assert_eq!(remains.lost_samples, 2);
-        assert_eq!(remains.state.read().ledger.closed, [], "the window stays open and is flushed again");
-        let state = Arc::clone(&remains.state);
-        drop(remains.finish(7).unwrap());
+        (3..).zip(&entries).for_each(|(index, entry)| salvaged.apply(index, entry));
+        assert_eq!(times(&salvaged, "a"), [1, 3, 4]);
+        assert_eq!(times(&salvaged, "b"), [3], "its second sample may be that of the lost series");
+        assert_eq!(salvaged.lost_samples, 2);
+        assert_eq!(salvaged.state.read().ledger.closed, [], "the window stays open and is flushed again");
+        let state = Arc::clone(&salvaged.state);
+        drop(salvaged.finish(7).unwrap());
         assert_eq!(state.read().ledger.last_sequence, 7);
     }
 }

@@ -69,11 +69,14 @@ fn verdicts_depend_on_what_the_shard_holds() {
         append(&mut m, 2, Ok("a"), &[(10 * HOUR, 1.0), (10 * HOUR + 1, 9.0), (8 * HOUR, 0.0), (9 * HOUR + 5, 0.5)]);
     assert_eq!(
         again,
-        SectionReply { refused: vec![(1, Refused::Conflict), (2, Refused::TooOld)], ..SectionReply::default() }
+        SectionReply {
+            refused: vec![(1, RowRejection::Conflict), (2, RowRejection::TooOld)],
+            ..SectionReply::default()
+        }
     );
     assert_eq!(read(&state, "a"), [(9 * HOUR + 5, 0.5), (10 * HOUR, 1.0), (10 * HOUR + 1, 2.0)]);
     let unknown = append(&mut m, 3, Err(77), &[(10 * HOUR, 1.0)]);
-    assert_eq!(unknown.refused, [(0, Refused::UnknownSeries)]);
+    assert_eq!(unknown.refused, [(0, RowRejection::UnknownSeries)]);
 }
 
 #[test]
@@ -125,7 +128,7 @@ fn a_restored_shard_goes_on_as_the_old_one_would() {
     assert_eq!(new_state.read().ledger, old_state.read().ledger);
     for m in [&mut old, &mut new] {
         let reply = append(m, 3, Ok("a"), &[(WINDOW_MS, 4.0), (WINDOW_MS + 1, 5.0)]);
-        assert_eq!(reply, SectionReply { refused: vec![(0, Refused::Conflict)], ..SectionReply::default() });
+        assert_eq!(reply, SectionReply { refused: vec![(0, RowRejection::Conflict)], ..SectionReply::default() });
         assert_eq!(append(m, 4, Ok("b"), &[(WINDOW_MS, 1.0)]).created, 1);
         m.apply(5, &flushed_entry(1, &[]));
     }
@@ -134,7 +137,7 @@ fn a_restored_shard_goes_on_as_the_old_one_would() {
 }
 
 #[test]
-fn a_node_counts_what_its_replicas_hold_and_no_longer_when_they_go() {
+fn the_series_budget_follows_the_replicas() {
     let budgets = SeriesBudgets::default();
     let budget = budgets.of(&TenantId::new(TENANT).unwrap());
     let replica = || {
@@ -178,11 +181,11 @@ fn a_damaged_snapshot_is_refused() {
 }
 
 #[test]
-fn a_sealed_shard_takes_nothing_and_is_over_when_all_of_it_is_in_the_table() {
+fn a_sealed_shard_rejects_appends_and_drains() {
     let (mut m, state) = machine();
     append(&mut m, 1, Ok("a"), &[(0, 1.0)]);
     m.apply(2, &seal_entry());
-    assert!(!state.read().is_over(), "a sample is not in the table yet");
+    assert!(!state.read().is_drained(), "a sample is not in the table yet");
     assert_eq!(counted(&m), 0, "the series is counted in the next epoch");
     let mut section = SectionBuilder::default();
     let series = section.new_series(1, labels("a").canonical());
@@ -195,7 +198,7 @@ fn a_sealed_shard_takes_nothing_and_is_over_when_all_of_it_is_in_the_table() {
         assert_eq!(read(state, "a"), [(0, 1.0)]);
         m.apply(4, &close_entry(0));
         m.apply(5, &flushed_entry(1, &[]));
-        assert!(state.read().is_over());
+        assert!(state.read().is_drained());
         assert_eq!(counted(m), 0);
     }
 }

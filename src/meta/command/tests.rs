@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::answer::{Answer, Committed, Refusal};
+use crate::meta::answer::{Committed, MetaReply, Refusal};
 use crate::testkit::golden::golden_list;
 
 fn tenant() -> impl Strategy<Value = TenantId> {
@@ -88,14 +88,11 @@ fn command() -> impl Strategy<Value = Command> {
         (any::<u64>().prop_map(Epoch), vec(placement(), 0..4))
             .prop_map(|(epoch, shards)| Command::Reshard { epoch, shards }),
         any::<u64>().prop_map(|group| Command::Emptied(GroupId(group))),
-        (".{0,9}", any::<u64>(), prop::option::of(0..u64::MAX)).prop_map(|(name, node, silent_since)| Command::Lease {
-            name,
-            node: NodeId(node),
-            silent_since
-        }),
+        (".{0,9}", any::<u64>(), prop::option::of(0..u64::MAX))
+            .prop_map(|(name, node, expired_renewal)| { Command::Lease { name, node: NodeId(node), expired_renewal } }),
         (".{0,9}", any::<u64>()).prop_map(|(name, fence)| Command::Release { name, fence }),
-        any::<u64>().prop_map(|node| Command::Pulse(NodeId(node))),
-        vec(any::<u64>().prop_map(GroupId), 0..4).prop_map(Command::Begun),
+        any::<u64>().prop_map(|node| Command::RenewLeases(NodeId(node))),
+        vec(any::<u64>().prop_map(GroupId), 0..4).prop_map(Command::Bootstrapped),
         tenant().prop_map(Command::RegisterTenant),
         commit,
         vec((tenant(), any::<u64>()), 0..5).prop_map(Command::Copied),
@@ -104,7 +101,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
-    fn commands_come_back_and_damaged_ones_are_errors(command in command(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn commands_round_trip_and_truncated_ones_are_errors(command in command(), at in any::<prop::sample::Index>(), flip in 1u8..) {
         let bytes = command.encode();
         prop_assert_eq!(Command::decode(&bytes), Ok(command));
         let mut damaged = bytes.to_vec();
@@ -118,12 +115,12 @@ proptest! {
     fn any_bytes_are_survived(bytes in vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         let _ = Command::decode(&bytes);
-        let _ = Answer::decode(&bytes);
+        let _ = MetaReply::decode(&bytes);
     }
 }
 
 #[test]
-fn answers_come_back() {
+fn replies_round_trip() {
     let tenant = TenantId::new("a").unwrap();
     let refusals = [
         Refusal::Invalid("why".into()),
@@ -135,24 +132,24 @@ fn answers_come_back() {
         Refusal::Stale(GroupId(1 << 32 | 3)),
         Refusal::Conflict("why".into()),
         Refusal::UnknownNode(NodeId(300)),
-        Refusal::Held(NodeId(2)),
+        Refusal::LeaseHeld(NodeId(2)),
     ];
-    let mut answers: Vec<Answer> = refusals.into_iter().map(Answer::Refused).collect();
-    answers.push(Answer::Done);
-    answers.push(Answer::Leased(u64::MAX));
-    answers.push(Answer::Joined { node: NodeId(9), meta_replica: ReplicaId(u64::MAX) });
-    answers.push(Answer::Committed(Committed { versions: vec![(tenant, 300)], repeat: true }));
+    let mut answers: Vec<MetaReply> = refusals.into_iter().map(MetaReply::Refused).collect();
+    answers.push(MetaReply::Done);
+    answers.push(MetaReply::Leased(u64::MAX));
+    answers.push(MetaReply::Joined { node: NodeId(9), meta_replica: ReplicaId(u64::MAX) });
+    answers.push(MetaReply::Committed(Committed { versions: vec![(tenant, 300)], repeat: true }));
     // The golden file holds the replies as the previous release encoded them.
-    let kept = golden_list("meta_answers_1.bin", &answers.iter().map(Answer::encode).collect::<Vec<_>>());
-    assert_eq!(kept.iter().map(Answer::decode).collect::<Result<Vec<_>, _>>(), Ok(answers));
+    let kept = golden_list("meta_answers_1.bin", &answers.iter().map(MetaReply::encode).collect::<Vec<_>>());
+    assert_eq!(kept.iter().map(MetaReply::decode).collect::<Result<Vec<_>, _>>(), Ok(answers));
 }
 
 #[test]
-fn later_answers_come_back() {
+fn newer_replies_round_trip() {
     let refusal = Refusal::TableBacklog { tenant: "a".into(), bytes: 300 };
-    let answer = Answer::Refused(refusal);
+    let answer = MetaReply::Refused(refusal);
     assert_eq!(hex(&answer.encode()), "01030b0161ac02");
-    assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+    assert_eq!(MetaReply::decode(&answer.encode()), Ok(answer));
 }
 
 fn hex(bytes: &Bytes) -> String {
@@ -246,10 +243,10 @@ fn bytes_are_pinned() {
              00000000000000",
         ),
         (Command::Emptied(GroupId(300)), "010bac02"),
-        (Command::Lease { name: "a".into(), node: NodeId(2), silent_since: Some(128) }, "010c0161028101"),
+        (Command::Lease { name: "a".into(), node: NodeId(2), expired_renewal: Some(128) }, "010c0161028101"),
         (Command::Release { name: "a".into(), fence: 128 }, "010d01618001"),
-        (Command::Pulse(NodeId(2)), "010e02"),
-        (Command::Begun(vec![GroupId(300), GroupId(2)]), "010f02ac0202"),
+        (Command::RenewLeases(NodeId(2)), "010e02"),
+        (Command::Bootstrapped(vec![GroupId(300), GroupId(2)]), "010f02ac0202"),
     ];
     for (command, expected) in cases {
         assert_eq!(hex(&command.encode()), expected, "{command:?}");

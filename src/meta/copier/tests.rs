@@ -10,14 +10,14 @@ use crate::env::SystemClock;
 use crate::meta::answer::Committed;
 use crate::meta::cluster::Node;
 use crate::meta::command::{Commit, Init};
-use crate::meta::machine::Machine;
+use crate::meta::machine::MetaMachine;
 use crate::meta::rebuild;
 use crate::meta::state::ClusterId;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
 use crate::raft::{ReplicaId, StateMachine};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, TableSchema};
-use crate::store::faulty::{Fault, Faulty, Op};
-use crate::store::layout::{self, DataFile, Spelling};
+use crate::store::faulty::{Fault, FaultyStore, Op};
+use crate::store::layout::{self, DataFile, DirEncoding};
 
 const TENANTS: [&str; 2] = ["a", "b"];
 const APP: &str = "shard-1-0";
@@ -27,7 +27,7 @@ fn tenant(name: &str) -> TenantId {
 }
 
 fn dir(name: &str) -> TableDir {
-    TableDir::new(&tenant(name), Spelling::At)
+    TableDir::new(&tenant(name), DirEncoding::At)
 }
 
 /// The state that survives a crash: meta's log and the bucket.
@@ -38,9 +38,9 @@ struct Durable {
 }
 
 /// One run of a node, which crashes after a given number of steps (bucket operations or proposals).
-struct Life {
+struct NodeRun {
     durable: Durable,
-    machine: Arc<Mutex<Machine>>,
+    machine: Arc<Mutex<MetaMachine>>,
     views: Views,
     bucket: Bucket,
     /// Steps left; the one that takes it to zero fails, as do all after it.
@@ -52,24 +52,25 @@ struct Life {
 fn next_step(steps: &AtomicI64, last_happens: bool) -> Fault {
     match steps.fetch_sub(1, Ordering::SeqCst) {
         2.. => Fault::None,
-        1 if last_happens => Fault::LostAnswer,
-        _ => Fault::Before,
+        1 if last_happens => Fault::LostResponse,
+        _ => Fault::Reject,
     }
 }
 
-impl Life {
+impl NodeRun {
     fn begin(durable: &Durable, steps: i64, last_happens: bool) -> Self {
-        let (mut machine, views) = Machine::new();
+        let (mut machine, views) = MetaMachine::new();
         for (i, entry) in durable.log.lock().iter().enumerate() {
             machine.apply(i as u64 + 1, entry);
         }
         let steps = Arc::new(AtomicI64::new(steps));
         let counted = steps.clone();
-        let bucket = Faulty::over(durable.bucket.clone(), move |op, _| match (op, next_step(&counted, last_happens)) {
-            (Op::Put | Op::Create, fault) => fault,
-            (_, Fault::None) => Fault::None,
-            _ => Fault::Before,
-        });
+        let bucket =
+            FaultyStore::over(durable.bucket.clone(), move |op, _| match (op, next_step(&counted, last_happens)) {
+                (Op::Put | Op::Create, fault) => fault,
+                (_, Fault::None) => Fault::None,
+                _ => Fault::Reject,
+            });
         Self { durable: durable.clone(), machine: Arc::new(Mutex::new(machine)), views, bucket, steps, last_happens }
     }
 
@@ -79,7 +80,7 @@ impl Life {
         Arc::new(move |entry: Bytes| {
             let fault = next_step(&steps, last_happens);
             let mut answer = Err(Error::new(Kind::Unavailable, "dead"));
-            if fault != Fault::Before {
+            if fault != Fault::Reject {
                 let mut log = log.lock();
                 log.push(entry.clone());
                 let applied = machine.lock().apply(log.len() as u64, &entry);
@@ -101,8 +102,8 @@ impl Life {
             commit.table(tenant(name), &adds, &[]);
         }
         let answer = (self.propose())(Command::Commit(commit).encode()).await.ok()?;
-        match Answer::decode(&answer).unwrap() {
-            Answer::Committed(committed) => Some(committed),
+        match MetaReply::decode(&answer).unwrap() {
+            MetaReply::Committed(committed) => Some(committed),
             other => panic!("{other:?}"),
         }
     }
@@ -114,8 +115,8 @@ impl Life {
             views: self.views.clone(),
             propose: self.propose(),
             schema: TableSchema { version: 1, json: "{}".into(), rules: None },
-            leads: Arc::new(|| true),
-            waits: (Duration::from_millis(1), Duration::from_millis(2)),
+            is_leader: Arc::new(|| true),
+            backoff: (Duration::from_millis(1), Duration::from_millis(2)),
             clock: Arc::new(SystemClock::new()),
             metrics: Metrics::default(),
             store_metrics: store::Metrics::default(),
@@ -123,7 +124,7 @@ impl Life {
     }
 
     /// Uploads, commits, copies and records the copy. Returns whether the node finished without crashing.
-    async fn whole(&self, sequence: u64) -> bool {
+    async fn flush_and_copy(&self, sequence: u64) -> bool {
         self.flush(sequence).await.is_some() && self.copier().round(&self.views.current()).await
     }
 }
@@ -163,18 +164,18 @@ fn init(durable: &Durable) {
 
 /// Checks that every table in the bucket holds exactly these flushes, and that there is no backlog.
 async fn check(durable: &Durable, flushes: &[u64], what: &str) {
-    let life = Life::begin(durable, i64::MAX, true);
-    let state = life.views.current();
+    let run = NodeRun::begin(durable, i64::MAX, true);
+    let state = run.views.current();
     state.check_invariants();
     assert_eq!(state.backlog(), (0, 0), "{what}");
     for name in TENANTS {
-        let table = Tables::new(life.bucket.clone(), store::Metrics::default()).latest(&dir(name)).await.unwrap();
+        let table = Tables::new(run.bucket.clone(), store::Metrics::default()).latest(&dir(name)).await.unwrap();
         let sequences: Vec<u64> = table.blocks().iter().map(|block| block.tags.sequence).collect();
         assert_eq!(sequences, flushes, "{what}: flushes in the table of {name}");
         assert_eq!(table.version(), Some(flushes.len() as u64 - 1), "{what}");
         assert_eq!(table.version(), state.tables[&tenant(name)].version, "{what}");
         for block in table.blocks() {
-            let bytes = life.bucket.get(&block.files[0].key).await.unwrap();
+            let bytes = run.bucket.get(&block.files[0].key).await.unwrap();
             assert_eq!(bytes, format!("{name} {}", block.tags.sequence), "{what}");
         }
     }
@@ -186,10 +187,10 @@ async fn a_crash_at_any_step_neither_loses_nor_doubles_a_flush() {
         for steps in 1.. {
             let durable = Durable::default();
             init(&durable);
-            assert!(Life::begin(&durable, i64::MAX, true).whole(1).await);
-            let finished = Life::begin(&durable, steps, last_happens).whole(2).await;
+            assert!(NodeRun::begin(&durable, i64::MAX, true).flush_and_copy(1).await);
+            let finished = NodeRun::begin(&durable, steps, last_happens).flush_and_copy(2).await;
             // The next leader repeats the flush from its beginning.
-            assert!(Life::begin(&durable, i64::MAX, true).whole(2).await, "{steps} steps");
+            assert!(NodeRun::begin(&durable, i64::MAX, true).flush_and_copy(2).await, "{steps} steps");
             check(&durable, &[1, 2], &format!("crash at step {steps}, which happened: {last_happens}")).await;
             if finished {
                 assert!(steps > 8, "the loop must have seen every step");
@@ -200,13 +201,13 @@ async fn a_crash_at_any_step_neither_loses_nor_doubles_a_flush() {
 }
 
 #[tokio::test]
-async fn a_crash_in_every_life_still_ends_well() {
+async fn flush_completes_despite_repeated_crashes() {
     let durable = Durable::default();
     init(&durable);
     // Each run survives one step longer than the previous one.
     let mut done = false;
     for steps in 1..40 {
-        done = Life::begin(&durable, steps, steps % 2 == 0).whole(1).await;
+        done = NodeRun::begin(&durable, steps, steps % 2 == 0).flush_and_copy(1).await;
         if done {
             break;
         }
@@ -219,12 +220,12 @@ async fn a_crash_in_every_life_still_ends_well() {
 async fn versions_that_are_being_copied_are_a_backlog() {
     let durable = Durable::default();
     init(&durable);
-    let life = Life::begin(&durable, i64::MAX, true);
-    let mut copier = life.copier();
-    copier.bucket = Faulty::far_away(durable.bucket.clone(), |_, _| Fault::None, || Duration::from_secs(3600));
+    let run = NodeRun::begin(&durable, i64::MAX, true);
+    let mut copier = run.copier();
+    copier.bucket = FaultyStore::with_latency(durable.bucket.clone(), |_, _| Fault::None, || Duration::from_secs(3600));
     let metrics = copier.metrics.clone();
     let running = tokio::spawn(copier.run());
-    life.flush(1).await.unwrap();
+    run.flush(1).await.unwrap();
     let noted = async {
         while metrics.backlog_versions.get() != 2 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -236,23 +237,21 @@ async fn versions_that_are_being_copied_are_a_backlog() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_was_away_is_caught_up_in_order() {
+async fn backlog_is_copied_in_order_after_an_outage() {
     let durable = Durable::default();
     init(&durable);
-    let life = Life::begin(&durable, i64::MAX, true);
+    let run = NodeRun::begin(&durable, i64::MAX, true);
     for sequence in 1..=60 {
-        life.flush(sequence).await.unwrap();
+        run.flush(sequence).await.unwrap();
     }
     let away = Arc::new(std::sync::atomic::AtomicBool::new(true));
     let gone = away.clone();
-    let mut copier = life.copier();
-    copier.bucket =
-        Faulty::over(
-            durable.bucket.clone(),
-            move |_, _| if gone.load(Ordering::SeqCst) { Fault::Before } else { Fault::None },
-        );
+    let mut copier = run.copier();
+    copier.bucket = FaultyStore::over(durable.bucket.clone(), move |_, _| {
+        if gone.load(Ordering::SeqCst) { Fault::Reject } else { Fault::None }
+    });
     let (metrics, store_metrics) = (copier.metrics.clone(), copier.store_metrics.clone());
-    let mut views = life.views.clone();
+    let mut views = run.views.clone();
     let running = tokio::spawn(copier.run());
     while metrics.copy_failures.get() < 20 {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -276,14 +275,14 @@ async fn a_bucket_that_was_away_is_caught_up_in_order() {
 async fn a_table_someone_else_wrote_to_is_left_alone_and_the_others_go_on() {
     let durable = Durable::default();
     init(&durable);
-    let life = Life::begin(&durable, i64::MAX, true);
-    life.flush(1).await.unwrap();
+    let run = NodeRun::begin(&durable, i64::MAX, true);
+    run.flush(1).await.unwrap();
     let foreign = layout::log_entry(&dir("a"), 0);
-    life.bucket.put(&foreign, Bytes::from_static(b"theirs")).await.unwrap();
-    let copier = life.copier();
-    assert!(!copier.round(&life.views.current()).await);
+    run.bucket.put(&foreign, Bytes::from_static(b"theirs")).await.unwrap();
+    let copier = run.copier();
+    assert!(!copier.round(&run.views.current()).await);
     assert_eq!(copier.metrics.conflicts.get(), 1);
-    assert_eq!(life.bucket.get(&foreign).await.unwrap(), "theirs");
+    assert_eq!(run.bucket.get(&foreign).await.unwrap(), "theirs");
     let mut registry = prometheus_client::registry::Registry::default();
     registry.register("blocked", "", copier.metrics.blocked.clone());
     let shown = |registry: &prometheus_client::registry::Registry| {
@@ -292,21 +291,21 @@ async fn a_table_someone_else_wrote_to_is_left_alone_and_the_others_go_on() {
         text
     };
     assert!(shown(&registry).contains("blocked{tenant=\"a\"} 1"), "{}", shown(&registry));
-    let state = life.views.current();
+    let state = run.views.current();
     assert_eq!((state.tables[&tenant("a")].copied, state.tables[&tenant("b")].copied), (None, Some(0)));
-    life.bucket.delete(&foreign).await.unwrap();
+    run.bucket.delete(&foreign).await.unwrap();
     assert!(copier.round(&state).await, "succeeds once the foreign entry is deleted");
     assert!(!shown(&registry).contains("tenant"));
 }
 
 #[tokio::test]
-async fn the_bucket_alone_gives_the_cluster_back() {
+async fn cluster_is_restored_from_the_bucket_alone() {
     let durable = Durable::default();
     init(&durable);
     for sequence in 1..=3 {
-        assert!(Life::begin(&durable, i64::MAX, true).whole(sequence).await);
+        assert!(NodeRun::begin(&durable, i64::MAX, true).flush_and_copy(sequence).await);
     }
-    let old = Life::begin(&durable, i64::MAX, true).views.current();
+    let old = NodeRun::begin(&durable, i64::MAX, true).views.current();
     let bucket = Bucket::over(durable.bucket.clone(), "memory://");
     let restored = rebuild::restore(&Tables::new(bucket, store::Metrics::default())).await.unwrap();
     assert_eq!(restored.epoch, Epoch(2), "no old transaction id can come again");

@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group};
 use crate::meta::command::{Commit, Init, Join, RestoredTable};
-use crate::meta::noted_time::NotedTime;
+use crate::meta::noted_time::RecordedTime;
 use crate::meta::shard_map::ShardMap;
-use crate::meta::state::{ClusterId, Decided, Table};
+use crate::meta::state::{ClusterId, Table, TableTransaction};
 use crate::model::{Epoch, NodeId, ShardId, TenantId};
 use crate::raft::ReplicaId;
 use crate::store::catalog::TableSchema;
@@ -53,30 +53,30 @@ fn entries() -> Vec<Bytes> {
         }),
         Command::SetNodeStatus(NodeId(2), NodeStatus::Draining),
         Command::Reshard { epoch: Epoch(3), shards: vec![Placement::single(ReplicaId(u64::MAX), NodeId(2))] },
-        Command::Lease { name: "compact/old".into(), node: NodeId(2), silent_since: None },
+        Command::Lease { name: "compact/old".into(), node: NodeId(2), expired_renewal: None },
     ];
     commands.iter().map(Command::encode).collect()
 }
 
-fn applied() -> (Machine, Views) {
-    let (mut machine, views) = Machine::new();
+fn applied() -> (MetaMachine, Views) {
+    let (mut machine, views) = MetaMachine::new();
     for (i, entry) in entries().iter().enumerate() {
         machine.apply(i as u64 + 1, entry);
     }
     (machine, views)
 }
 
-fn snapshot(machine: &mut Machine) -> Vec<u8> {
+fn snapshot(machine: &mut MetaMachine) -> Vec<u8> {
     let mut bytes = Vec::new();
     machine.snapshot().unwrap()(&mut bytes).unwrap();
     bytes
 }
 
 #[test]
-fn a_restored_machine_is_equal_and_goes_on_equally() {
+fn restored_machine_has_the_same_state_and_behaviour() {
     let (mut machine, views) = applied();
     let bytes = snapshot(&mut machine);
-    let (mut other, other_views) = Machine::new();
+    let (mut other, other_views) = MetaMachine::new();
     other.restore(&mut &bytes[..]).unwrap();
     assert_eq!(*other_views.current(), *views.current());
     assert_eq!(snapshot(&mut other), bytes);
@@ -114,8 +114,8 @@ async fn views_see_every_apply_and_old_views_stay_as_they_were() {
 #[test]
 fn an_unreadable_entry_is_refused_and_counted_as_applied() {
     let (mut machine, views) = applied();
-    let answer = Answer::decode(&machine.apply(9, &Bytes::from_static(b"\x01\x02"))).unwrap();
-    assert!(matches!(answer, Answer::Refused(Refusal::Invalid(_))));
+    let answer = MetaReply::decode(&machine.apply(9, &Bytes::from_static(b"\x01\x02"))).unwrap();
+    assert!(matches!(answer, MetaReply::Refused(Refusal::Invalid(_))));
     assert_eq!(views.current().applied, 9);
 }
 
@@ -132,14 +132,14 @@ fn every_damaged_snapshot_is_refused() {
 }
 
 #[test]
-fn entries_and_snapshots_of_the_release_before_are_read() {
-    let (mut machine, views) = Machine::new();
+fn reads_entries_and_snapshots_of_the_previous_release() {
+    let (mut machine, views) = MetaMachine::new();
     for (index, entry) in (1..).zip(golden_list("meta_entries_1.bin", &entries())) {
         machine.apply(index, &entry);
     }
     assert_eq!(*views.current(), *applied().1.current());
     let kept = golden("meta_snapshot_3.bin", &snapshot(&mut machine));
-    let (mut other, restored) = Machine::new();
+    let (mut other, restored) = MetaMachine::new();
     other.restore(&mut &kept[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
 }
@@ -147,14 +147,15 @@ fn entries_and_snapshots_of_the_release_before_are_read() {
 #[test]
 fn the_noted_time_is_kept_and_older_nodes_read_snapshots_without_one() {
     let (mut machine, views) = applied();
-    let notes = [Command::NoteTime(1_700_000_000_000), Command::NoteTime(1_800_000_000_000)].map(|note| note.encode());
+    let notes =
+        [Command::RecordTime(1_700_000_000_000), Command::RecordTime(1_800_000_000_000)].map(|note| note.encode());
     for (index, entry) in (9..).zip(golden_list("meta_noted_times_1.bin", &notes)) {
         machine.apply(index, &entry);
     }
-    let noted = NotedTime { last_ms: 1_800_000_000_000, jumped_ms: Some(1_800_000_000_000) };
+    let noted = RecordedTime { last_ms: 1_800_000_000_000, jumped_ms: Some(1_800_000_000_000) };
     assert_eq!(views.current().time, Some(noted));
     let kept = golden("meta_snapshot_4.bin", &snapshot(&mut machine));
-    let (mut other, restored) = Machine::new();
+    let (mut other, restored) = MetaMachine::new();
     other.restore(&mut &kept[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
 }
@@ -162,7 +163,7 @@ fn the_noted_time_is_kept_and_older_nodes_read_snapshots_without_one() {
 /// Snapshots of the first release must stay readable.
 #[test]
 fn reads_snapshots_of_the_first_release() {
-    let (mut machine, views) = Machine::new();
+    let (mut machine, views) = MetaMachine::new();
     let bytes: Vec<u8> = (0..V1.len()).step_by(2).map(|at| u8::from_str_radix(&V1[at..at + 2], 16).unwrap()).collect();
     machine.restore(&mut &bytes[..]).unwrap();
     let map = ShardMap { epoch: Epoch(2), shards: 12 };
@@ -172,7 +173,7 @@ fn reads_snapshots_of_the_first_release() {
         version: Some(3),
         copied: Some(2),
         schema_version: 1,
-        transactions: [("shard-1-0".into(), Decided { sequence: 4, version: 3 })].into(),
+        transactions: [("shard-1-0".into(), TableTransaction { sequence: 4, version: 3 })].into(),
         pending: [Bytes::from_static(b"{}\n")].into(),
     };
     let expected = State {
@@ -194,12 +195,12 @@ fn reads_snapshots_of_the_first_release() {
 /// A cluster of the first release becomes a normal cluster once its node has registered its replicas.
 #[test]
 fn a_cluster_of_the_first_release_is_taken_over() {
-    let (mut machine, views) = Machine::new();
+    let (mut machine, views) = MetaMachine::new();
     let bytes: Vec<u8> = (0..V1.len()).step_by(2).map(|at| u8::from_str_radix(&V1[at..at + 2], 16).unwrap()).collect();
     machine.restore(&mut &bytes[..]).unwrap();
     let mut apply = |command: Command| {
         let index = views.current().applied + 1;
-        Answer::decode(&machine.apply(index, &command.encode())).unwrap()
+        MetaReply::decode(&machine.apply(index, &command.encode())).unwrap()
     };
     let join = Join {
         node: NodeId(1),
@@ -209,12 +210,12 @@ fn a_cluster_of_the_first_release_is_taken_over() {
         bucket: "file:///b".into(),
         ..Join::default()
     };
-    assert_eq!(apply(Command::Join(join)), Answer::Joined { node: NodeId(1), meta_replica: ReplicaId(70) });
+    assert_eq!(apply(Command::Join(join)), MetaReply::Joined { node: NodeId(1), meta_replica: ReplicaId(70) });
     let mut changes = vec![(META, Placement::single(ReplicaId(70), NodeId(1)))];
     changes.extend((0..12).map(|shard| {
         (shard_group(Epoch(2), ShardId(shard)), Placement::single(ReplicaId(u64::from(shard)), NodeId(1)))
     }));
-    assert_eq!(apply(Command::Place { changes, based_on: 301 }), Answer::Done);
+    assert_eq!(apply(Command::Place { changes, based_on: 301 }), MetaReply::Done);
     let state = views.current();
     assert_eq!((state.groups.len(), state.bucket.as_str()), (13, "file:///b"));
     state.check_invariants();
@@ -231,7 +232,7 @@ proptest! {
         bytes.append(&mut body);
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
-        let _ = Machine::new().0.restore(&mut &bytes[..]);
+        let _ = MetaMachine::new().0.restore(&mut &bytes[..]);
     }
 }
 

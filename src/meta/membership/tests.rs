@@ -15,7 +15,7 @@ fn set(ids: &[u64]) -> BTreeSet<ReplicaId> {
 }
 
 fn members(voters: &[u64], learners: &[u64]) -> Members {
-    Members { voters: replicas(voters), learners: replicas(learners), sides: vec![set(voters)] }
+    Members { voters: replicas(voters), learners: replicas(learners), voter_sets: vec![set(voters)] }
 }
 
 fn wanted(voters: &[u64], preferred: Option<u64>) -> Placement {
@@ -23,62 +23,66 @@ fn wanted(voters: &[u64], preferred: Option<u64>) -> Placement {
 }
 
 /// The next step, assuming that every replica has responded to the leader before.
-fn next(members: &Members, wanted: &Placement, close: &BTreeSet<ReplicaId>, me: ReplicaId) -> Step {
-    super::next(members, wanted, close, &BTreeSet::new(), me, &|_| true)
+fn next(members: &Members, wanted: &Placement, caught_up: &BTreeSet<ReplicaId>, me: ReplicaId) -> MembershipStep {
+    super::next(members, wanted, caught_up, &BTreeSet::new(), me, &|_| true)
 }
 
 #[test]
 fn adds_the_replacement_before_it_removes_anything() {
     let to = wanted(&[1, 2, 4], Some(1));
-    let step = |members: &Members, close: &[u64]| next(members, &to, &set(close), ReplicaId(1));
-    assert_eq!(step(&members(&[1, 2, 3], &[]), &[1, 2, 3]), Step::AddLearner(ReplicaId(4), NodeId(4)));
-    assert_eq!(step(&members(&[1, 2, 3], &[4]), &[1, 2, 3]), Step::Nothing, "it is still behind");
-    assert_eq!(step(&members(&[1, 2, 3], &[4]), &[2, 4]), Step::ChangeVoters(set(&[1, 2, 4])));
-    assert_eq!(step(&members(&[1, 2, 4], &[3]), &[2, 4]), Step::RemoveLearners(set(&[3])));
-    assert_eq!(step(&members(&[1, 2, 4], &[]), &[2, 4]), Step::Nothing);
+    let step = |members: &Members, caught_up: &[u64]| next(members, &to, &set(caught_up), ReplicaId(1));
+    assert_eq!(step(&members(&[1, 2, 3], &[]), &[1, 2, 3]), MembershipStep::AddLearner(ReplicaId(4), NodeId(4)));
+    assert_eq!(step(&members(&[1, 2, 3], &[4]), &[1, 2, 3]), MembershipStep::Nothing, "it is still behind");
+    assert_eq!(step(&members(&[1, 2, 3], &[4]), &[2, 4]), MembershipStep::ChangeVoters(set(&[1, 2, 4])));
+    assert_eq!(step(&members(&[1, 2, 4], &[3]), &[2, 4]), MembershipStep::RemoveLearners(set(&[3])));
+    assert_eq!(step(&members(&[1, 2, 4], &[]), &[2, 4]), MembershipStep::Nothing);
 }
 
 #[test]
-fn hands_over_to_the_preferred_one_once_it_follows() {
+fn transfers_to_the_preferred_leader_once_it_has_caught_up() {
     let (present, to) = (members(&[1, 2, 3], &[]), wanted(&[1, 2, 3], Some(2)));
-    assert_eq!(next(&present, &to, &set(&[1, 3]), ReplicaId(1)), Step::Nothing);
-    assert_eq!(next(&present, &to, &set(&[2]), ReplicaId(1)), Step::TransferLeader(ReplicaId(2)));
-    assert_eq!(next(&present, &to, &set(&[1]), ReplicaId(2)), Step::Nothing);
+    assert_eq!(next(&present, &to, &set(&[1, 3]), ReplicaId(1)), MembershipStep::Nothing);
+    assert_eq!(next(&present, &to, &set(&[2]), ReplicaId(1)), MembershipStep::TransferLeader(ReplicaId(2)));
+    assert_eq!(next(&present, &to, &set(&[1]), ReplicaId(2)), MembershipStep::Nothing);
 }
 
 #[test]
-fn a_leader_that_is_to_go_hands_over_first() {
+fn departing_leader_transfers_leadership_first() {
     let (present, to) = (members(&[1, 2, 3], &[4]), wanted(&[2, 3, 4], Some(4)));
-    assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), Step::TransferLeader(ReplicaId(2)));
-    assert_eq!(next(&present, &to, &set(&[3, 4]), ReplicaId(2)), Step::ChangeVoters(set(&[2, 3, 4])));
+    assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), MembershipStep::TransferLeader(ReplicaId(2)));
+    assert_eq!(next(&present, &to, &set(&[3, 4]), ReplicaId(2)), MembershipStep::ChangeVoters(set(&[2, 3, 4])));
     let alone = next(&members(&[1], &[4]), &wanted(&[4], Some(4)), &set(&[4]), ReplicaId(1));
-    assert_eq!(alone, Step::ChangeVoters(set(&[4])), "there is no other voter yet");
+    assert_eq!(alone, MembershipStep::ChangeVoters(set(&[4])), "there is no other voter yet");
 }
 
 #[test]
 fn a_leader_that_has_left_changes_nothing_any_more() {
     let left = members(&[2, 3, 4], &[1]);
-    assert_eq!(next(&left, &wanted(&[2, 3, 4], Some(2)), &set(&[2, 3, 4]), ReplicaId(1)), Step::Nothing);
+    assert_eq!(next(&left, &wanted(&[2, 3, 4], Some(2)), &set(&[2, 3, 4]), ReplicaId(1)), MembershipStep::Nothing);
 }
 
 #[test]
-fn a_leader_that_is_to_go_waits_for_no_node_that_may_not_lead() {
+fn departing_leader_skips_nodes_that_may_not_lead() {
     let (present, to) = (members(&[1, 2, 3], &[4]), wanted(&[2, 3, 4], None));
     let step = |may_lead: &dyn Fn(NodeId) -> bool| {
         super::next(&present, &to, &set(&[2, 3, 4]), &BTreeSet::new(), ReplicaId(1), may_lead)
     };
-    assert_eq!(step(&|node| node == NodeId(3)), Step::TransferLeader(ReplicaId(3)));
-    assert_eq!(step(&|_| false), Step::ChangeVoters(set(&[2, 3, 4])));
+    assert_eq!(step(&|node| node == NodeId(3)), MembershipStep::TransferLeader(ReplicaId(3)));
+    assert_eq!(step(&|_| false), MembershipStep::ChangeVoters(set(&[2, 3, 4])));
 }
 
 #[test]
 fn ends_a_joint_change_left_behind() {
     let mut present = members(&[1, 2, 3, 4], &[]);
-    present.sides = vec![set(&[1, 2, 3]), set(&[1, 2, 4])];
+    present.voter_sets = vec![set(&[1, 2, 3]), set(&[1, 2, 4])];
     let to = wanted(&[1, 2, 4], None);
-    assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), Step::ChangeVoters(set(&[1, 2, 4])));
-    assert_eq!(next(&present, &to, &set(&[2, 3]), ReplicaId(1)), Step::ChangeVoters(set(&[1, 2, 3])));
-    assert_eq!(next(&present, &to, &set(&[3]), ReplicaId(1)), Step::Nothing, "only one follower has caught up");
+    assert_eq!(next(&present, &to, &set(&[2, 3, 4]), ReplicaId(1)), MembershipStep::ChangeVoters(set(&[1, 2, 4])));
+    assert_eq!(next(&present, &to, &set(&[2, 3]), ReplicaId(1)), MembershipStep::ChangeVoters(set(&[1, 2, 3])));
+    assert_eq!(
+        next(&present, &to, &set(&[3]), ReplicaId(1)),
+        MembershipStep::Nothing,
+        "only one follower has caught up"
+    );
 }
 
 #[test]
@@ -87,60 +91,63 @@ fn a_replica_that_is_wanted_back_before_it_has_left_stays() {
     let mut to = wanted(&[1, 2], Some(1));
     to.replicas.insert(fresh, NodeId(3));
     let step = |members: &Members| next(members, &to, &set(&[1, 2, 3, 4]), ReplicaId(1));
-    assert_eq!(step(&members(&[1, 2, 3], &[])), Step::Nothing, "its node cannot take another one");
-    assert_eq!(step(&members(&[1, 2, 3], &[4])), Step::RemoveLearners(set(&[4])));
-    assert_eq!(step(&members(&[1, 2, 4], &[])), Step::AddLearner(fresh, NodeId(3)), "it has left");
+    assert_eq!(step(&members(&[1, 2, 3], &[])), MembershipStep::Nothing, "its node cannot take another one");
+    assert_eq!(step(&members(&[1, 2, 3], &[4])), MembershipStep::RemoveLearners(set(&[4])));
+    assert_eq!(step(&members(&[1, 2, 4], &[])), MembershipStep::AddLearner(fresh, NodeId(3)), "it has left");
     let behind = Members { learners: replicas(&[3]), ..members(&[1, 2, 4], &[]) };
-    assert_eq!(step(&behind), Step::AddLearner(fresh, NodeId(3)), "a learner may never have started");
+    assert_eq!(step(&behind), MembershipStep::AddLearner(fresh, NodeId(3)), "a learner may never have started");
     let both = Members { learners: BTreeMap::from([(ReplicaId(3), NodeId(3)), (fresh, NodeId(3))]), ..behind };
-    assert_eq!(step(&both), Step::RemoveLearners(set(&[3])));
+    assert_eq!(step(&both), MembershipStep::RemoveLearners(set(&[3])));
     to.preferred = Some(fresh);
-    assert_eq!(next(&members(&[1, 2, 3], &[]), &to, &set(&[2, 3]), ReplicaId(1)), Step::TransferLeader(ReplicaId(3)));
+    assert_eq!(
+        next(&members(&[1, 2, 3], &[]), &to, &set(&[2, 3]), ReplicaId(1)),
+        MembershipStep::TransferLeader(ReplicaId(3))
+    );
 }
 
 #[test]
-fn a_voter_that_never_began_gives_way_to_the_one_its_node_has() {
+fn voter_that_never_started_is_replaced_on_its_node() {
     let fresh = ReplicaId(33);
     let mut to = wanted(&[1, 2], None);
     to.replicas.insert(fresh, NodeId(3));
-    let step = |members: &Members, close: &[u64], unheard: &[u64]| {
-        super::next(members, &to, &set(close), &set(unheard), ReplicaId(1), &|_| true)
+    let step = |members: &Members, caught_up: &[u64], unheard: &[u64]| {
+        super::next(members, &to, &set(caught_up), &set(unheard), ReplicaId(1), &|_| true)
     };
     let present = members(&[1, 2, 3], &[]);
-    assert_eq!(step(&present, &[2], &[3]), Step::AddLearner(fresh, NodeId(3)));
+    assert_eq!(step(&present, &[2], &[3]), MembershipStep::AddLearner(fresh, NodeId(3)));
     let both = Members { learners: BTreeMap::from([(fresh, NodeId(3))]), ..present };
-    assert_eq!(step(&both, &[2], &[3, 33]), Step::Nothing, "one of them will answer");
-    assert_eq!(step(&both, &[2, 33], &[3]), Step::ChangeVoters(set(&[1, 2, 33])));
-    assert_eq!(step(&both, &[2], &[33]), Step::RemoveLearners(set(&[33])), "the old voter came back");
+    assert_eq!(step(&both, &[2], &[3, 33]), MembershipStep::Nothing, "one of them will answer");
+    assert_eq!(step(&both, &[2, 33], &[3]), MembershipStep::ChangeVoters(set(&[1, 2, 33])));
+    assert_eq!(step(&both, &[2], &[33]), MembershipStep::RemoveLearners(set(&[33])), "the old voter came back");
 }
 
 #[test]
-fn never_wants_a_group_of_nobody() {
-    assert_eq!(next(&members(&[1], &[]), &wanted(&[], None), &set(&[1]), ReplicaId(1)), Step::Nothing);
+fn never_removes_all_voters() {
+    assert_eq!(next(&members(&[1], &[]), &wanted(&[], None), &set(&[1]), ReplicaId(1)), MembershipStep::Nothing);
 }
 
 /// A model of a group with up to nine replicas.
 struct Group {
     members: Members,
-    close: BTreeSet<ReplicaId>,
+    caught_up: BTreeSet<ReplicaId>,
     leader: ReplicaId,
 }
 
 impl Group {
-    fn take(&mut self, step: Step) -> Result<(), TestCaseError> {
+    fn take(&mut self, step: MembershipStep) -> Result<(), TestCaseError> {
         match step {
-            Step::Nothing => {
+            MembershipStep::Nothing => {
                 // Time passes: lagging members catch up, one at a time.
                 let all = self.members.voters.keys().chain(self.members.learners.keys());
-                let behind = all.copied().find(|replica| !self.close.contains(replica));
-                self.close.extend(behind);
+                let behind = all.copied().find(|replica| !self.caught_up.contains(replica));
+                self.caught_up.extend(behind);
             }
-            Step::AddLearner(replica, node) => {
+            MembershipStep::AddLearner(replica, node) => {
                 prop_assert!(!self.members.voters.contains_key(&replica));
                 self.members.learners.insert(replica, node);
             }
-            Step::ChangeVoters(voters) => {
-                prop_assert!(voters.is_subset(&self.close), "a voter that has not caught up");
+            MembershipStep::ChangeVoters(voters) => {
+                prop_assert!(voters.is_subset(&self.caught_up), "a voter that has not caught up");
                 let all: BTreeMap<_, _> =
                     self.members.voters.iter().chain(&self.members.learners).map(|(r, n)| (*r, *n)).collect();
                 prop_assert!(voters.iter().all(|r| all.contains_key(r)), "a voter that is not in the group");
@@ -148,19 +155,19 @@ impl Group {
                 let learners = learners.into_iter().filter(|(r, _)| !voters.contains(r)).collect();
                 let voters: BTreeMap<_, _> = voters.into_iter().map(|r| (r, all[&r])).collect();
                 let sides = vec![voters.keys().copied().collect()];
-                self.members = Members { voters, learners, sides };
+                self.members = Members { voters, learners, voter_sets: sides };
                 if !self.members.voters.contains_key(&self.leader) {
-                    self.leader = *self.members.voters.keys().find(|r| self.close.contains(r)).unwrap();
+                    self.leader = *self.members.voters.keys().find(|r| self.caught_up.contains(r)).unwrap();
                 }
             }
-            Step::RemoveLearners(learners) => {
+            MembershipStep::RemoveLearners(learners) => {
                 prop_assert!(!learners.is_empty());
                 for replica in learners {
                     prop_assert!(self.members.learners.remove(&replica).is_some());
                 }
             }
-            Step::TransferLeader(replica) => {
-                prop_assert!(self.members.voters.contains_key(&replica) && self.close.contains(&replica));
+            MembershipStep::TransferLeader(replica) => {
+                prop_assert!(self.members.voters.contains_key(&replica) && self.caught_up.contains(&replica));
                 self.leader = replica;
             }
         }
@@ -168,8 +175,8 @@ impl Group {
     }
 }
 
-fn some(least: usize) -> impl Strategy<Value = Vec<u64>> {
-    prop::sample::subsequence((1..=9).collect::<Vec<u64>>(), least..=5)
+fn some(min_len: usize) -> impl Strategy<Value = Vec<u64>> {
+    prop::sample::subsequence((1..=9).collect::<Vec<u64>>(), min_len..=5)
 }
 
 proptest! {
@@ -185,30 +192,30 @@ proptest! {
         let (old, new) = if joint { sides } else { (sides.0.clone(), sides.0) };
         let voters: BTreeSet<u64> = old.iter().chain(&new).copied().collect();
         // Only a minimal majority of both voter sets has caught up.
-        let mut close = BTreeSet::new();
+        let mut caught_up = BTreeSet::new();
         for side in [&old, &new] {
-            let of_side = |close: &BTreeSet<ReplicaId>| side.iter().filter(|r| close.contains(&ReplicaId(**r))).count();
+            let of_side = |caught_up: &BTreeSet<ReplicaId>| side.iter().filter(|r| caught_up.contains(&ReplicaId(**r))).count();
             for replica in order.iter().filter(|r| side.contains(r)) {
-                if of_side(&close) * 2 <= side.len() {
-                    close.insert(ReplicaId(*replica));
+                if of_side(&caught_up) * 2 <= side.len() {
+                    caught_up.insert(ReplicaId(*replica));
                 }
             }
         }
-        let leader = *close.iter().find(|r| voters.contains(&r.0)).unwrap();
+        let leader = *caught_up.iter().find(|r| voters.contains(&r.0)).unwrap();
         let learners: Vec<u64> = learners.into_iter().filter(|r| !voters.contains(r)).collect();
         let mut members = members(&voters.into_iter().collect::<Vec<_>>(), &learners);
-        members.sides = if joint { vec![set(&old), set(&new)] } else { vec![set(&old)] };
-        let mut group = Group { members, close, leader };
+        members.voter_sets = if joint { vec![set(&old), set(&new)] } else { vec![set(&old)] };
+        let mut group = Group { members, caught_up, leader };
         let mut placement = wanted(&to.0, prefer.map(|index| *index.get(&to.0)));
         let watching: Vec<u64> = to.1.into_iter().filter(|r| !to.0.contains(r)).collect();
         placement.learners = replicas(&watching);
         let (mut steps, mut idle) = (0, 0);
         while idle < 10 {
-            let step = next(&group.members, &placement, &group.close, group.leader);
-            idle = if step == Step::Nothing { idle + 1 } else { 0 };
+            let step = next(&group.members, &placement, &group.caught_up, group.leader);
+            idle = if step == MembershipStep::Nothing { idle + 1 } else { 0 };
             group.take(step)?;
-            let close = group.members.voters.keys().filter(|r| group.close.contains(r)).count();
-            prop_assert!(joint || close * 2 > group.members.voters.len(), "lost its majority");
+            let caught_up = group.members.voters.keys().filter(|r| group.caught_up.contains(r)).count();
+            prop_assert!(joint || caught_up * 2 > group.members.voters.len(), "lost its majority");
             steps += 1;
             prop_assert!(steps < 100, "does not end");
         }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{Plan, odd};
+use super::{PlacementPlan, odd};
 use crate::meta::cluster::{Node, NodeStatus, shard_of_group};
 use crate::meta::command::Command;
 use crate::meta::state::State;
@@ -15,7 +15,7 @@ use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
 
 /// Copies per shard given enough nodes: `replication`, rounded down to an odd number.
-pub fn wanted(replication: u32) -> usize {
+pub fn desired(replication: u32) -> usize {
     odd(replication.max(1) as usize)
 }
 
@@ -35,7 +35,7 @@ impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shards, now, left, missing_nodes } = self;
         let copies = if *left == 1 { "copy" } else { "copies" };
-        write!(f, "{} would be left with {left} {copies} instead of {now}, because ", Shards(shards))?;
+        write!(f, "{} would be left with {left} {copies} instead of {now}, because ", ShardRanges(shards))?;
         match missing_nodes {
             1 => f.write_str("1 node is missing"),
             n => write!(f, "{n} nodes are missing"),
@@ -44,9 +44,9 @@ impl fmt::Display for Shortage {
 }
 
 /// Formats a set of shards, as in `shards 0-3, 7 of epoch 2`.
-pub struct Shards<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
+pub struct ShardRanges<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
 
-impl fmt::Display for Shards<'_> {
+impl fmt::Display for ShardRanges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut of_epochs: BTreeMap<Epoch, Vec<(u32, u32)>> = BTreeMap::new();
         for (epoch, shard) in self.0 {
@@ -78,20 +78,20 @@ pub fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> boo
         after.apply(change.clone());
     }
     let (before, settled) = (copies(state, live), copies(&after, live));
-    let wanted = wanted(state.replication);
-    let mut found = Shortage { shards: BTreeSet::new(), now: 0, left: wanted, missing_nodes: 0 };
+    let desired = desired(state.replication);
+    let mut found = Shortage { shards: BTreeSet::new(), now: 0, left: desired, missing_nodes: 0 };
     for (group, left) in settled {
         let now = state.groups.get(&group).map_or(0, |placement| placement.replicas.len());
         let without = before.get(&group).copied().unwrap_or_default();
-        if left < now.min(without).min(wanted)
+        if left < now.min(without).min(desired)
             && let Some(shard) = shard_of_group(group)
         {
             found.shards.insert(shard);
             (found.now, found.left) = (found.now.max(now), found.left.min(left));
         }
     }
-    let takes = |node: &&Node| node.status == NodeStatus::Active && !node.is_lost() && live(node.id);
-    found.missing_nodes = wanted.saturating_sub(after.nodes.values().filter(takes).count());
+    let is_usable = |node: &&Node| node.status == NodeStatus::Active && !node.is_lost() && live(node.id);
+    found.missing_nodes = desired.saturating_sub(after.nodes.values().filter(is_usable).count());
     (!found.shards.is_empty()).then_some(found)
 }
 
@@ -99,7 +99,7 @@ pub fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> boo
 fn copies(state: &State, live: &dyn Fn(NodeId) -> bool) -> BTreeMap<GroupId, usize> {
     // Replicas are only counted, so their ids do not matter.
     let mut fresh = || ReplicaId(0);
-    let plan = Plan::new(state, live, &mut fresh);
+    let plan = PlacementPlan::new(state, live, &mut fresh);
     let shards = state.groups.iter().filter(|(group, _)| group.shard().is_some());
     let settled = shards.map(|(group, placement)| {
         (*group, plan.choose(*group, &placement.voting_nodes(), plan.replication, true).len())
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_three_takes_two_copies_of_every_shard_along() {
+    fn removing_one_of_three_nodes_leaves_one_copy() {
         let mut world = World::of(3, 1);
         let expected = "shards 0-11 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
         assert_eq!(shortage_of(&world, &[drain(3)]).as_deref(), Some(expected));
@@ -137,7 +137,7 @@ mod tests {
         world.dead.clear();
         world.apply(drain(3));
         assert_eq!(shortage_of(&world, &[drain(3)]), None);
-        world.rest();
+        world.converge();
         assert_eq!(shortage_of(&world, &[remove(3)]), None);
     }
 
@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn shards_are_named_in_ranges() {
         let shards = |all: &[(u64, u32)]| all.iter().map(|(e, s)| (Epoch(*e), ShardId(*s))).collect();
-        assert_eq!(Shards(&shards(&[(1, 4)])).to_string(), "shard 4 of epoch 1");
+        assert_eq!(ShardRanges(&shards(&[(1, 4)])).to_string(), "shard 4 of epoch 1");
         let many = shards(&[(2, 0), (2, 1), (2, 2), (2, 5), (3, 7)]);
-        assert_eq!(Shards(&many).to_string(), "shards 0-2, 5 of epoch 2 and 7 of epoch 3");
+        assert_eq!(ShardRanges(&many).to_string(), "shards 0-2, 5 of epoch 2 and 7 of epoch 3");
     }
 }

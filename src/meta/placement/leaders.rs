@@ -6,32 +6,32 @@
 
 use std::collections::BTreeMap;
 
-use super::Plan;
+use super::PlacementPlan;
 use crate::model::NodeId;
 use crate::raft::{GroupId, ReplicaId};
 
-impl Plan<'_> {
+impl PlacementPlan<'_> {
     /// Gives every group a preferred leader on a usable node, then balances them. Changes at most `max_changes` groups,
     /// including those already changed.
-    pub(super) fn even_leaders(&mut self, most: usize) {
-        let mut leads = self.leads();
+    pub(super) fn balance_leaders(&mut self, max_changes: usize) {
+        let mut leader_counts = self.leader_counts();
         let groups: Vec<GroupId> = self.groups();
         for group in groups {
-            let lacks = self.leading(group).is_none();
-            if lacks && let Some((replica, node)) = self.least(group, &leads) {
-                if !self.prefer(group, replica, most) {
+            let lacks = self.preferred_node(group).is_none();
+            if lacks && let Some((replica, node)) = self.least_loaded(group, &leader_counts) {
+                if !self.prefer(group, replica, max_changes) {
                     return;
                 }
-                *leads.entry(node).or_default() += 1;
+                *leader_counts.entry(node).or_default() += 1;
             }
         }
         // Terminates because every move reduces the sum of the squared leader counts.
-        while let Some((group, replica, from, to)) = self.relief_of_leaders(&leads) {
-            if !self.prefer(group, replica, most) {
+        while let Some((group, replica, from, to)) = self.find_leader_move(&leader_counts) {
+            if !self.prefer(group, replica, max_changes) {
                 return;
             }
-            leads.entry(from).and_modify(|n| *n -= 1);
-            *leads.entry(to).or_default() += 1;
+            leader_counts.entry(from).and_modify(|n| *n -= 1);
+            *leader_counts.entry(to).or_default() += 1;
         }
     }
 
@@ -44,45 +44,48 @@ impl Plan<'_> {
     }
 
     /// The node of a group's preferred leader, if it is usable.
-    fn leading(&self, group: GroupId) -> Option<NodeId> {
+    fn preferred_node(&self, group: GroupId) -> Option<NodeId> {
         let placement = self.placement(group);
         let node = placement.replicas.get(&placement.preferred?)?;
         self.usable.contains_key(node).then_some(*node)
     }
 
-    fn leads(&self) -> BTreeMap<NodeId, usize> {
-        let mut leads = BTreeMap::new();
-        for node in self.groups().into_iter().filter_map(|group| self.leading(group)) {
-            *leads.entry(node).or_default() += 1;
+    fn leader_counts(&self) -> BTreeMap<NodeId, usize> {
+        let mut leader_counts = BTreeMap::new();
+        for node in self.groups().into_iter().filter_map(|group| self.preferred_node(group)) {
+            *leader_counts.entry(node).or_default() += 1;
         }
-        leads
+        leader_counts
     }
 
     /// The group's replica on the usable node that leads the fewest groups.
-    fn least(&self, group: GroupId, leads: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
+    fn least_loaded(&self, group: GroupId, leader_counts: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
         let able = self.placement(group).replicas.iter().filter(|(_, node)| self.usable.contains_key(node));
         let able = able.map(|(replica, node)| (*replica, *node));
         able.min_by(|(_, a), (_, b)| {
-            let of = |node: &NodeId| leads.get(node).copied().unwrap_or_default();
+            let of = |node: &NodeId| leader_counts.get(node).copied().unwrap_or_default();
             let near = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
             of(a).cmp(&of(b)).then_with(near)
         })
     }
 
     /// A group whose leader should be on another node: group, replica, from, to.
-    fn relief_of_leaders(&self, leads: &BTreeMap<NodeId, usize>) -> Option<(GroupId, ReplicaId, NodeId, NodeId)> {
-        let of = |node: NodeId| leads.get(&node).copied().unwrap_or_default();
+    fn find_leader_move(
+        &self,
+        leader_counts: &BTreeMap<NodeId, usize>,
+    ) -> Option<(GroupId, ReplicaId, NodeId, NodeId)> {
+        let of = |node: NodeId| leader_counts.get(&node).copied().unwrap_or_default();
         let moves = self.groups().into_iter().filter_map(|group| {
-            let from = self.leading(group)?;
-            let (replica, to) = self.least(group, leads)?;
+            let from = self.preferred_node(group)?;
+            let (replica, to) = self.least_loaded(group, leader_counts)?;
             (of(to) + 1 < of(from)).then_some((group, replica, from, to))
         });
         moves.max_by_key(|(_, _, from, to)| of(*from) - of(*to))
     }
 
     /// Sets the preferred leader; returns `false` if that would exceed `max_changes`.
-    fn prefer(&mut self, group: GroupId, replica: ReplicaId, most: usize) -> bool {
-        if !self.changes.contains_key(&group) && self.changes.len() >= most {
+    fn prefer(&mut self, group: GroupId, replica: ReplicaId, max_changes: usize) -> bool {
+        if !self.changes.contains_key(&group) && self.changes.len() >= max_changes {
             return false;
         }
         let mut placement = self.placement(group).clone();

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::answer::Answer;
+use crate::meta::answer::MetaReply;
 use crate::meta::command::{Command, Init, Join};
 use crate::meta::state::ClusterId;
 
@@ -28,7 +28,7 @@ impl World {
             tables: Vec::new(),
         };
         let mut world = Self { state: State::default(), dead: BTreeSet::new(), replicas: 1000 };
-        assert_eq!(world.apply(Command::Init(init)), Answer::Done);
+        assert_eq!(world.apply(Command::Init(init)), MetaReply::Done);
         world.begin();
         world
     }
@@ -36,7 +36,7 @@ impl World {
     /// Marks all groups as bootstrapped.
     fn begin(&mut self) {
         let groups = self.state.groups.keys().copied().collect();
-        assert_eq!(self.apply(Command::Begun(groups)), Answer::Done);
+        assert_eq!(self.apply(Command::Bootstrapped(groups)), MetaReply::Done);
     }
 
     /// Builds a converged cluster of `nodes` nodes, assigned to `zones` zones round-robin.
@@ -46,11 +46,11 @@ impl World {
         for n in 1..nodes {
             world.join(n % zones);
         }
-        world.rest();
+        world.converge();
         world
     }
 
-    pub(super) fn apply(&mut self, command: Command) -> Answer {
+    pub(super) fn apply(&mut self, command: Command) -> MetaReply {
         self.state.applied += 1;
         let answer = self.state.apply(command);
         self.state.check_invariants();
@@ -63,7 +63,7 @@ impl World {
         let zone = if zone == 0 { String::new() } else { zone.to_string() };
         let meta_replica = Some(ReplicaId(self.replicas));
         let join = Join { grpc: name.clone(), name, zone, meta_replica, ..Join::default() };
-        assert!(matches!(self.apply(Command::Join(join)), Answer::Joined { .. }));
+        assert!(matches!(self.apply(Command::Join(join)), MetaReply::Joined { .. }));
     }
 
     fn plan(&mut self) -> Vec<(GroupId, Placement)> {
@@ -83,7 +83,7 @@ impl World {
         self.state.nodes.values().filter(usable).map(|node| node.id).collect()
     }
 
-    fn lives(&self, placement: &Placement) -> bool {
+    fn has_majority(&self, placement: &Placement) -> bool {
         let live = placement.replicas.values().filter(|node| self.is_live(**node)).count();
         live * 2 > placement.replicas.len()
     }
@@ -91,11 +91,11 @@ impl World {
     /// Applies one plan; returns the numbers of changed groups and created replicas.
     fn step(&mut self) -> (usize, usize) {
         let (changes, mut made) = (self.plan(), 0);
-        assert!(changes.len() <= MOVES);
+        assert!(changes.len() <= MAX_MOVES);
         for (group, after) in &changes {
             let before = &self.state.groups[group];
             assert_ne!(before, after, "a change that changes nothing");
-            assert!(self.lives(before), "changed a group that cannot change");
+            assert!(self.has_majority(before), "changed a group that cannot change");
             assert_eq!(after.replicas.len() % 2, 1, "an even number of voters");
             for node in after.voting_nodes().difference(&before.voting_nodes()) {
                 assert!(self.usable().contains(node), "a new replica on an unusable node");
@@ -108,12 +108,12 @@ impl World {
             );
         }
         let (changed, based_on) = (changes.len(), self.state.applied);
-        assert_eq!(self.apply(Command::Place { changes, based_on }), Answer::Done);
+        assert_eq!(self.apply(Command::Place { changes, based_on }), MetaReply::Done);
         (changed, made)
     }
 
     /// Plans until nothing changes; returns the number of created replicas.
-    pub(super) fn rest(&mut self) -> usize {
+    pub(super) fn converge(&mut self) -> usize {
         let mut made = 0;
         for _ in 0..100 {
             match self.step() {
@@ -164,21 +164,21 @@ impl World {
     }
 
     /// Panics if a group is badly placed after convergence.
-    fn check_rest(&self, replication: usize) {
+    fn check_converged(&self, replication: usize) {
         let usable: BTreeSet<NodeId> = self.usable().into_iter().collect();
         if usable.is_empty() {
             return;
         }
-        for (group, placement) in self.state.groups.iter().filter(|(_, placement)| self.lives(placement)) {
-            let most = if *group == META { META_VOTERS } else { replication };
+        for (group, placement) in self.state.groups.iter().filter(|(_, placement)| self.has_majority(placement)) {
+            let max_voters = if *group == META { META_VOTERS } else { replication };
             let nodes = placement.voting_nodes();
             if nodes.is_subset(&usable) {
-                assert!(nodes.len() >= odd(most.min(usable.len())), "group {group} could have more replicas");
+                assert!(nodes.len() >= odd(max_voters.min(usable.len())), "group {group} could have more replicas");
                 assert_eq!(self.spread(placement), self.best_spread(nodes.len()), "spread of group {group}: {nodes:?}");
             } else {
                 assert!(usable.is_subset(&nodes), "group {group} could do without {nodes:?}");
             }
-            assert!(nodes.len() <= most);
+            assert!(nodes.len() <= max_voters);
             let leader = placement.preferred.map(|replica| placement.replicas[&replica]);
             assert!(leader.is_some_and(|node| usable.contains(&node)), "group {group} prefers {leader:?}");
             let draining = |node: &&NodeId| self.state.nodes[node].status == NodeStatus::Draining;
@@ -195,7 +195,7 @@ fn two_nodes_have_one_replica_each_and_three_have_three() {
     assert!(world.state.groups.values().all(|placement| placement.replicas.len() == 1));
     assert!(world.load(NodeId(1)).abs_diff(world.load(NodeId(2))) <= 2);
     world.join(0);
-    world.rest();
+    world.converge();
     assert!(world.state.groups.values().all(|placement| placement.replicas.len() == 3));
     let leads: Vec<usize> = (1..=3).map(|node| world.leads(NodeId(node))).collect();
     assert!(leads.iter().max().unwrap() - leads.iter().min().unwrap() <= 1, "{leads:?}");
@@ -205,23 +205,26 @@ fn two_nodes_have_one_replica_each_and_three_have_three() {
 fn a_node_that_is_not_there_keeps_its_replicas_until_another_can_take_them() {
     let mut world = World::of(3, 1);
     world.dead.insert(NodeId(3));
-    world.rest();
+    world.converge();
     assert_eq!(world.load(NodeId(3)), 12);
     assert_eq!(world.leads(NodeId(3)), 0);
     world.join(0);
-    world.rest();
+    world.converge();
     assert_eq!((world.load(NodeId(3)), world.load(NodeId(4))), (0, 12));
 }
 
 #[test]
-fn a_node_that_lost_its_disk_keeps_no_place_for_the_sake_of_an_odd_number() {
+fn lost_node_is_not_kept_to_make_the_voter_count_odd() {
     let mut world = World::of(4, 1);
     let lost = world.state.groups[&META].voting_nodes().into_iter().max().unwrap();
     let name = world.state.nodes[&lost].name.clone();
     let anew = Join { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..Join::default() };
-    assert_eq!(world.apply(Command::Join(anew)), Answer::Joined { node: NodeId(5), meta_replica: ReplicaId(1 << 40) });
+    assert_eq!(
+        world.apply(Command::Join(anew)),
+        MetaReply::Joined { node: NodeId(5), meta_replica: ReplicaId(1 << 40) }
+    );
     world.dead.insert(lost);
-    world.rest();
+    world.converge();
     assert!(world.state.groups.values().all(|placement| !placement.voting_nodes().contains(&lost)));
 }
 
@@ -230,9 +233,9 @@ fn healthy_replicas_stay_while_a_lost_one_cannot_be_replaced() {
     let mut world = World::of(3, 1);
     let name = world.state.nodes[&NodeId(3)].name.clone();
     let anew = Join { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..Join::default() };
-    assert!(matches!(world.apply(Command::Join(anew)), Answer::Joined { .. }));
+    assert!(matches!(world.apply(Command::Join(anew)), MetaReply::Joined { .. }));
     world.dead.extend([NodeId(3), NodeId(4)]);
-    world.rest();
+    world.converge();
     let healthy = BTreeSet::from([NodeId(1), NodeId(2)]);
     assert!(world.state.groups.values().all(|placement| placement.voting_nodes().is_superset(&healthy)));
 }
@@ -243,7 +246,7 @@ fn a_group_without_a_majority_is_left_alone() {
     world.dead.extend([NodeId(2), NodeId(3)]);
     world.join(0);
     let before: Vec<_> = world.state.groups.iter().map(|(g, p)| (*g, p.replicas.clone())).collect();
-    world.rest();
+    world.converge();
     assert_eq!(before, world.state.groups.iter().map(|(g, p)| (*g, p.replicas.clone())).collect::<Vec<_>>());
 }
 
@@ -253,11 +256,11 @@ fn draining_empties_a_node_a_few_groups_at_a_time() {
     let held = world.load(NodeId(2));
     world.apply(Command::SetNodeStatus(NodeId(2), NodeStatus::Draining));
     world.step();
-    assert!(world.load(NodeId(2)) >= held - MOVES);
-    world.rest();
+    assert!(world.load(NodeId(2)) >= held - MAX_MOVES);
+    world.converge();
     assert_eq!((world.load(NodeId(2)), world.leads(NodeId(2))), (0, 0));
-    assert_eq!(world.apply(Command::RemoveNode { node: NodeId(2), force: false }), Answer::Done);
-    assert_eq!(world.rest(), 0);
+    assert_eq!(world.apply(Command::RemoveNode { node: NodeId(2), force: false }), MetaReply::Done);
+    assert_eq!(world.converge(), 0);
 }
 
 #[test]
@@ -269,7 +272,7 @@ fn one_more_node_moves_no_more_than_its_share() {
         let above: usize = world.usable().into_iter().map(|node| world.load(node).saturating_sub(share)).sum();
         world.join(0);
         let voters = usize::from(nodes == 4) * 2; // of meta
-        assert_eq!(world.rest(), above + voters, "{nodes} nodes");
+        assert_eq!(world.converge(), above + voters, "{nodes} nodes");
         assert!(above <= replicas.div_ceil(nodes + 1));
     }
 }
@@ -284,28 +287,28 @@ fn a_new_epoch_is_spread_like_the_old_one() {
         ReplicaId(replica)
     });
     assert_eq!(shards.len(), 24);
-    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(2), shards }), Answer::Done);
-    world.check_rest(3);
+    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(2), shards }), MetaReply::Done);
+    world.check_converged(3);
     let drained = Command::SetNodeStatus(NodeId(6), NodeStatus::Draining);
-    assert_eq!(world.apply(drained), Answer::Done);
+    assert_eq!(world.apply(drained), MetaReply::Done);
     while world.step().0 > 0 {}
     let left = world.state.groups.iter().filter(|(_, placement)| placement.voting_nodes().contains(&NodeId(6)));
-    assert!(left.into_iter().all(|(group, _)| world.state.founders.contains_key(group)), "only new groups stay");
+    assert!(left.into_iter().all(|(group, _)| world.state.initial_members.contains_key(group)), "only new groups stay");
     assert!(world.load(NodeId(6)) > 0);
-    assert_eq!(world.apply(Command::SetNodeStatus(NodeId(6), NodeStatus::Active)), Answer::Done);
+    assert_eq!(world.apply(Command::SetNodeStatus(NodeId(6), NodeStatus::Active)), MetaReply::Done);
     world.begin();
-    world.rest();
-    world.check_rest(3);
+    world.converge();
+    world.check_converged(3);
     for node in world.usable() {
         assert!((14..=22).contains(&world.load(node)), "node {node} holds {}", world.load(node));
     }
-    world.rest();
+    world.converge();
     for shard in (0..12).map(ShardId) {
-        assert_eq!(world.apply(Command::Emptied(shard_group(Epoch(1), shard))), Answer::Done);
+        assert_eq!(world.apply(Command::Emptied(shard_group(Epoch(1), shard))), MetaReply::Done);
     }
     assert_eq!(world.state.epochs.len(), 1);
-    world.rest();
-    world.check_rest(3);
+    world.converge();
+    world.check_converged(3);
 }
 
 #[derive(Debug, Clone)]
@@ -332,18 +335,18 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 impl World {
-    fn meet(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         let pick = |nth: usize| *self.state.nodes.keys().nth(nth % self.state.nodes.len()).unwrap();
         match event {
             Event::Join(zone) if self.state.nodes.len() < 9 => self.join(zone),
             Event::Join(_) => {}
             Event::Drain(nth) => {
                 let command = Command::SetNodeStatus(pick(nth), NodeStatus::Draining);
-                assert_eq!(self.apply(command), Answer::Done);
+                assert_eq!(self.apply(command), MetaReply::Done);
             }
             Event::Activate(nth) => {
                 let command = Command::SetNodeStatus(pick(nth), NodeStatus::Active);
-                assert_eq!(self.apply(command), Answer::Done);
+                assert_eq!(self.apply(command), MetaReply::Done);
             }
             Event::Die(nth) => {
                 self.dead.insert(pick(nth));
@@ -366,17 +369,17 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
     #[test]
-    fn any_life_comes_to_rest_well_placed(replication in 1u32..6, events in prop::collection::vec(event(), 1..30)) {
+    fn any_event_sequence_converges_to_a_good_placement(replication in 1u32..6, events in prop::collection::vec(event(), 1..30)) {
         let mut world = World::new(replication);
         for event in events {
-            world.meet(event);
+            world.handle(event);
         }
-        world.rest();
-        world.check_rest(replication as usize);
+        world.converge();
+        world.check_converged(replication as usize);
         // Once all nodes are back, every group can move again.
         world.dead.clear();
-        world.rest();
-        world.check_rest(replication as usize);
+        world.converge();
+        world.check_converged(replication as usize);
         let usable = world.usable();
         let zones: BTreeSet<&str> = usable.iter().map(|node| world.zone(*node)).collect();
         if zones.len() == 1 {

@@ -4,7 +4,7 @@
 //! renewal it saw, so a holder that has renewed since keeps its leases.
 
 use super::State;
-use crate::meta::answer::{Answer, Refusal};
+use crate::meta::answer::{MetaReply, Refusal};
 use crate::model::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,53 +16,58 @@ pub struct Lease {
 }
 
 impl State {
-    pub(super) fn lease(&mut self, name: String, node: NodeId, silent_since: Option<u64>) -> Result<Answer, Refusal> {
+    pub(super) fn lease(
+        &mut self,
+        name: String,
+        node: NodeId,
+        expired_renewal: Option<u64>,
+    ) -> Result<MetaReply, Refusal> {
         if !self.nodes.contains_key(&node) {
             return Err(Refusal::UnknownNode(node));
         }
         let held = self.leases.get(&name).filter(|lease| lease.node != node);
         if let Some(holder) = held.map(|lease| lease.node) {
-            if silent_since.is_none() || self.pulses.get(&holder).copied() != silent_since {
-                return Err(Refusal::Held(holder));
+            if expired_renewal.is_none() || self.renewals.get(&holder).copied() != expired_renewal {
+                return Err(Refusal::LeaseHeld(holder));
             }
             // Renewals are per node, so all of the holder's leases have expired.
             self.end_leases_of(holder);
         }
         let fence = self.applied;
         self.leases.insert(name, Lease { node, fence });
-        self.pulses.insert(node, fence);
-        Ok(Answer::Leased(fence))
+        self.renewals.insert(node, fence);
+        Ok(MetaReply::Leased(fence))
     }
 
-    pub(super) fn release(&mut self, name: &str, fence: u64) -> Answer {
+    pub(super) fn release(&mut self, name: &str, fence: u64) -> MetaReply {
         if let Some(lease) = self.leases.get(name).copied()
             && lease.fence == fence
         {
             self.leases.remove(name);
             if self.leases.values().all(|other| other.node != lease.node) {
-                self.pulses.remove(&lease.node);
+                self.renewals.remove(&lease.node);
             }
         }
-        Answer::Done
+        MetaReply::Done
     }
 
-    pub(super) fn pulse(&mut self, node: NodeId) -> Answer {
+    pub(super) fn renew(&mut self, node: NodeId) -> MetaReply {
         let now = self.applied;
-        if let Some(pulse) = self.pulses.get_mut(&node) {
-            *pulse = now;
+        if let Some(renew) = self.renewals.get_mut(&node) {
+            *renew = now;
         }
-        Answer::Done
+        MetaReply::Done
     }
 
     pub(super) fn end_leases_of(&mut self, node: NodeId) {
         self.leases.retain(|_, lease| lease.node != node);
-        self.pulses.remove(&node);
+        self.renewals.remove(&node);
     }
 
     /// Panics if leases and renewals are inconsistent.
     pub(super) fn check_leases(&self) {
         let holders: std::collections::BTreeSet<&NodeId> = self.leases.values().map(|lease| &lease.node).collect();
-        assert_eq!(holders, self.pulses.keys().collect(), "BUG: lease holders and renewals differ");
+        assert_eq!(holders, self.renewals.keys().collect(), "BUG: lease holders and renewals differ");
         assert!(holders.iter().all(|node| self.nodes.contains_key(node)), "BUG: lease held by an unknown node");
     }
 }
@@ -77,15 +82,15 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn take(state: &mut State, node: NodeId, silent_since: Option<u64>) -> Answer {
-        apply(state, Command::Lease { name: "work".into(), node, silent_since })
+    fn take(state: &mut State, node: NodeId, expired_renewal: Option<u64>) -> MetaReply {
+        apply(state, Command::Lease { name: "work".into(), node, expired_renewal })
     }
 
-    fn apply(state: &mut State, command: Command) -> Answer {
+    fn apply(state: &mut State, command: Command) -> MetaReply {
         state.applied += 1;
-        let answer = state.apply(command);
+        let reply = state.apply(command);
         state.check_leases();
-        answer
+        reply
     }
 
     fn two_nodes() -> State {
@@ -96,27 +101,27 @@ mod tests {
     #[test]
     fn a_lease_goes_to_one_node_until_it_is_given_back() {
         let state = &mut two_nodes();
-        assert_eq!(take(state, A, None), Answer::Leased(1));
-        assert_eq!(take(state, B, None), Answer::Refused(Refusal::Held(A)));
+        assert_eq!(take(state, A, None), MetaReply::Leased(1));
+        assert_eq!(take(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)));
         // Reacquiring after a restart fences off the previous process.
-        assert_eq!(take(state, A, None), Answer::Leased(3));
-        assert_eq!(apply(state, Command::Release { name: "work".into(), fence: 1 }), Answer::Done);
-        assert_eq!(take(state, B, None), Answer::Refused(Refusal::Held(A)), "the released token was stale");
+        assert_eq!(take(state, A, None), MetaReply::Leased(3));
+        assert_eq!(apply(state, Command::Release { name: "work".into(), fence: 1 }), MetaReply::Done);
+        assert_eq!(take(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)), "the released token was stale");
         apply(state, Command::Release { name: "work".into(), fence: 3 });
-        assert_eq!(take(state, B, None), Answer::Leased(7));
+        assert_eq!(take(state, B, None), MetaReply::Leased(7));
     }
 
     #[test]
-    fn a_silent_node_loses_its_leases_and_one_that_was_heard_of_does_not() {
+    fn node_loses_its_leases_unless_it_has_renewed() {
         let state = &mut two_nodes();
         take(state, A, None);
-        apply(state, Command::Lease { name: "other".into(), node: A, silent_since: None });
-        apply(state, Command::Pulse(A));
-        assert_eq!(take(state, B, Some(2)), Answer::Refused(Refusal::Held(A)), "the holder has renewed since");
-        assert_eq!(take(state, B, Some(3)), Answer::Leased(5));
+        apply(state, Command::Lease { name: "other".into(), node: A, expired_renewal: None });
+        apply(state, Command::RenewLeases(A));
+        assert_eq!(take(state, B, Some(2)), MetaReply::Refused(Refusal::LeaseHeld(A)), "the holder has renewed since");
+        assert_eq!(take(state, B, Some(3)), MetaReply::Leased(5));
         assert_eq!(state.leases.len(), 1, "it loses all it had");
-        apply(state, Command::Pulse(A));
-        assert!(!state.pulses.contains_key(&A), "it has no leases to renew");
-        assert_eq!(take(state, NodeId(9), None), Answer::Refused(Refusal::UnknownNode(NodeId(9))));
+        apply(state, Command::RenewLeases(A));
+        assert!(!state.renewals.contains_key(&A), "it has no leases to renew");
+        assert_eq!(take(state, NodeId(9), None), MetaReply::Refused(Refusal::UnknownNode(NodeId(9))));
     }
 }

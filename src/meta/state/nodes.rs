@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use super::State;
-use crate::meta::answer::{Answer, Refusal};
+use crate::meta::answer::{MetaReply, Refusal};
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
 use crate::meta::command::{Init, Join};
 use crate::meta::protocol;
@@ -30,7 +30,7 @@ impl State {
     }
 
     /// Whether a node belongs to the cluster and has not been replaced.
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn has_node(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| !node.is_lost())
     }
 
@@ -77,7 +77,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn join(&mut self, join: Join) -> Result<Answer, Refusal> {
+    pub(super) fn join(&mut self, join: Join) -> Result<MetaReply, Refusal> {
         if let (Some(mine), Some(theirs)) = (self.cluster, join.cluster)
             && mine != theirs
         {
@@ -98,9 +98,9 @@ impl State {
             }
             Some(node) if join.node.0 == 0 && node.grpc == join.grpc => {
                 let lost = node.id;
-                let answer = self.add_node(join)?;
-                self.lose_node(lost);
-                return Ok(answer);
+                let reply = self.add_node(join)?;
+                self.mark_lost(lost);
+                return Ok(reply);
             }
             Some(node) => {
                 let text = format!(
@@ -117,7 +117,7 @@ impl State {
 
     /// Marks a node's disk as lost, because a node without an id has joined with its name and address. The replacement
     /// takes over both. Like any unreachable node, the old one stays in its groups until its replicas are moved.
-    fn lose_node(&mut self, id: NodeId) {
+    fn mark_lost(&mut self, id: NodeId) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.name = Node::lost_name(&node.name, id);
             node.grpc.clear();
@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    fn add_node(&mut self, join: Join) -> Result<Answer, Refusal> {
+    fn add_node(&mut self, join: Join) -> Result<MetaReply, Refusal> {
         let missing = |what| Err(Refusal::Invalid(format!("join request lacks {what}")));
         let Some(replica) = join.meta_replica else { return missing("a replica of meta") };
         if join.name.is_empty() || join.grpc.is_empty() {
@@ -148,10 +148,10 @@ impl State {
             meta.learners.insert(replica, id);
             self.set_placement(META, meta);
         }
-        Ok(Answer::Joined { node: id, meta_replica: replica })
+        Ok(MetaReply::Joined { node: id, meta_replica: replica })
     }
 
-    fn update_node(&mut self, id: NodeId, join: Join) -> Result<Answer, Refusal> {
+    fn update_node(&mut self, id: NodeId, join: Join) -> Result<MetaReply, Refusal> {
         let Some(node) = self.nodes.get_mut(&id) else { return Err(Refusal::UnknownNode(id)) };
         let Some(replica) = node.meta_replica.or(join.meta_replica) else {
             return Err(Refusal::Invalid(format!("node {id} joins without a replica of meta")));
@@ -162,18 +162,22 @@ impl State {
         if self.bucket.is_empty() {
             self.bucket = join.bucket;
         }
-        Ok(Answer::Joined { node: id, meta_replica: replica })
+        Ok(MetaReply::Joined { node: id, meta_replica: replica })
     }
 
-    pub(super) fn set_status(&mut self, id: NodeId, status: NodeStatus) -> Result<Answer, Refusal> {
+    pub(super) fn set_status(&mut self, id: NodeId, status: NodeStatus) -> Result<MetaReply, Refusal> {
         self.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?.status = status;
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
-    pub(super) fn remove_node(&mut self, id: NodeId, force: bool) -> Result<Answer, Refusal> {
+    pub(super) fn remove_node(&mut self, id: NodeId, force: bool) -> Result<MetaReply, Refusal> {
         if !self.nodes.contains_key(&id) {
             // Ids are never reused, so a missing id below `next_node` was already removed.
-            return if id.0 != 0 && id.0 < self.next_node { Ok(Answer::Done) } else { Err(Refusal::UnknownNode(id)) };
+            return if id.0 != 0 && id.0 < self.next_node {
+                Ok(MetaReply::Done)
+            } else {
+                Err(Refusal::UnknownNode(id))
+            };
         }
         let holds = |placement: &&Placement| placement.replicas.values().any(|on| *on == id);
         let held = self.groups.values().filter(holds).count();
@@ -195,16 +199,16 @@ impl State {
         }
         self.nodes.remove(&id);
         self.end_leases_of(id);
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
-    pub(super) fn place(&mut self, changes: Vec<(GroupId, Placement)>, based_on: u64) -> Result<Answer, Refusal> {
+    pub(super) fn place(&mut self, changes: Vec<(GroupId, Placement)>, based_on: u64) -> Result<MetaReply, Refusal> {
         for (group, placement) in &changes {
             if !self.has_group(*group) || self.changed_at.get(group).is_some_and(|at| *at > based_on) {
                 return Err(Refusal::Stale(*group));
             }
             let now = self.groups.get(group).map(|now| &now.replicas);
-            if self.founders.contains_key(group) && now != Some(&placement.replicas) {
+            if self.initial_members.contains_key(group) && now != Some(&placement.replicas) {
                 return Err(Refusal::Conflict(format!("{} is still bootstrapping", group.name())));
             }
             self.check_placement(*group, placement)?;
@@ -212,10 +216,10 @@ impl State {
         for (group, placement) in changes {
             self.set_placement(group, placement);
         }
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
-    pub(super) fn reshard(&mut self, epoch: Epoch, shards: Vec<Placement>) -> Result<Answer, Refusal> {
+    pub(super) fn reshard(&mut self, epoch: Epoch, shards: Vec<Placement>) -> Result<MetaReply, Refusal> {
         check_shards(shards.len())?;
         let newest = self.shard_map.epoch;
         if Some(epoch.0) != newest.0.checked_add(1) || epoch.0 > u64::from(u32::MAX) {
@@ -231,26 +235,26 @@ impl State {
         }
         self.epochs.push(map);
         self.shard_map = map;
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
     /// Creates the alerting group unless it exists.
-    pub(super) fn found_alerting(&mut self, placement: Placement) -> Result<Answer, Refusal> {
+    pub(super) fn create_alerting(&mut self, placement: Placement) -> Result<MetaReply, Refusal> {
         if !self.groups.contains_key(&GroupId::ALERTING) {
             self.check_placement(GroupId::ALERTING, &placement)?;
             self.set_placement(GroupId::ALERTING, placement);
         }
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
     /// Marks a shard as empty, and retires its epoch once all shards are.
-    pub(super) fn shard_emptied(&mut self, group: GroupId) -> Result<Answer, Refusal> {
+    pub(super) fn shard_emptied(&mut self, group: GroupId) -> Result<MetaReply, Refusal> {
         if group == GroupId::ALERTING {
             // The group lost its last copies and is abandoned; it will be bootstrapped again.
             self.groups.remove(&group);
             self.changed_at.remove(&group);
-            self.founders.remove(&group);
-            return Ok(Answer::Done);
+            self.initial_members.remove(&group);
+            return Ok(MetaReply::Done);
         }
         let Some((epoch, _)) = shard_of_group(group) else {
             return Err(Refusal::Invalid(format!("group {group} is not a shard")));
@@ -259,14 +263,14 @@ impl State {
             return Err(Refusal::Conflict(format!("epoch {epoch} is the newest and still accepts writes")));
         }
         if !self.has_group(group) {
-            return Ok(Answer::Done); // a repeat
+            return Ok(MetaReply::Done); // a repeat
         }
         self.emptied.insert(group);
         let shards = self.epochs.iter().find(|map| map.epoch == epoch).copied().unwrap_or_default();
         if shards.ids().all(|shard| self.emptied.contains(&shard_group(epoch, shard))) {
             self.retire(epoch);
         }
-        Ok(Answer::Done)
+        Ok(MetaReply::Done)
     }
 
     fn retire(&mut self, epoch: Epoch) {
@@ -274,13 +278,13 @@ impl State {
         let stays = |group: &GroupId| shard_of_group(*group).is_none_or(|(of, _)| of != epoch);
         self.groups.retain(|group, _| stays(group));
         self.changed_at.retain(|group, _| stays(group));
-        self.founders.retain(|group, _| stays(group));
+        self.initial_members.retain(|group, _| stays(group));
         self.emptied.retain(stays);
     }
 
     fn check_placement(&self, group: GroupId, placement: &Placement) -> Result<(), Refusal> {
         let invalid = |what: String| Err(Refusal::Invalid(format!("the placement of {} {what}", group.name())));
-        if let Some(contradiction) = placement.contradiction(group) {
+        if let Some(contradiction) = placement.validation_error(group) {
             return invalid(contradiction.to_owned());
         }
         for (replica, node) in placement.replicas.iter().chain(&placement.learners) {
@@ -297,7 +301,7 @@ impl State {
 
     fn set_placement(&mut self, group: GroupId, placement: Placement) {
         if group != META && !self.groups.contains_key(&group) {
-            self.founders.insert(group, placement.replicas.clone());
+            self.initial_members.insert(group, placement.replicas.clone());
         }
         self.changed_at.insert(group, self.applied);
         self.groups.insert(group, placement);
@@ -308,7 +312,7 @@ impl State {
         let placed: BTreeSet<&GroupId> = self.groups.keys().collect();
         assert_eq!(placed, self.changed_at.keys().collect(), "BUG: placements and their changes");
         assert!(self.emptied.iter().all(|group| placed.contains(group)), "BUG: unknown emptied group");
-        assert!(self.founders.keys().all(|group| placed.contains(group)), "BUG: bootstrap of an unknown group");
+        assert!(self.initial_members.keys().all(|group| placed.contains(group)), "BUG: bootstrap of an unknown group");
         assert_eq!(self.epochs.last().copied().unwrap_or_default(), self.shard_map, "BUG: newest epoch");
         assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: next node id");
         let names: BTreeSet<&str> = self.nodes.values().map(|node| node.name.as_str()).collect();

@@ -34,7 +34,7 @@ fn init() -> Command {
 
 fn started() -> State {
     let mut state = State::default();
-    assert_eq!(state.apply(init()), Answer::Done);
+    assert_eq!(state.apply(init()), MetaReply::Done);
     state
 }
 
@@ -52,9 +52,9 @@ fn commit(app: &str, sequence: u64, tenants: &[&str]) -> Commit {
     commit
 }
 
-fn versions(answer: Answer) -> (Vec<u64>, bool) {
+fn versions(answer: MetaReply) -> (Vec<u64>, bool) {
     match answer {
-        Answer::Committed(c) => (c.versions.into_iter().map(|(_, version)| version).collect(), c.repeat),
+        MetaReply::Committed(c) => (c.versions.into_iter().map(|(_, version)| version).collect(), c.repeat),
         other => panic!("not committed: {other:?}"),
     }
 }
@@ -62,15 +62,15 @@ fn versions(answer: Answer) -> (Vec<u64>, bool) {
 #[test]
 fn refuses_everything_before_there_is_a_cluster_and_a_second_one() {
     let mut state = State::default();
-    let refused = Answer::Refused(Refusal::NotInitialised);
+    let refused = MetaReply::Refused(Refusal::NotInitialised);
     assert_eq!(state.apply(Command::RegisterTenant(tenant("a"))), refused);
     assert_eq!(state.apply(Command::Commit(commit("s", 1, &["a"]))), refused);
     state = started();
     let before = state.clone();
-    assert_eq!(state.apply(init()), Answer::Done, "a repeat");
+    assert_eq!(state.apply(init()), MetaReply::Done, "a repeat");
     let Command::Init(mut other) = init() else { unreachable!() };
     other.cluster = ClusterId(uuid::Uuid::from_u128(8));
-    assert!(matches!(state.apply(Command::Init(other)), Answer::Refused(Refusal::OtherCluster(_))));
+    assert!(matches!(state.apply(Command::Init(other)), MetaReply::Refused(Refusal::OtherCluster(_))));
     assert_eq!(state, before);
 }
 
@@ -96,11 +96,14 @@ fn decides_versions_of_all_tables_at_once_and_each_once() {
 fn refuses_a_repeat_that_was_never_decided() {
     let mut state = started();
     state.apply(Command::Commit(commit("s", 5, &["a"])));
-    let lost = Answer::Refused(Refusal::NotARepeat("b".into()));
+    let lost = MetaReply::Refused(Refusal::NotARepeat("b".into()));
     assert_eq!(state.apply(Command::Commit(commit("s", 5, &["a", "b"]))), lost);
     assert_eq!(state.apply(Command::Commit(commit("s", 4, &["b"]))), lost);
     assert!(!state.tables.contains_key(&tenant("b")));
-    assert!(matches!(state.apply(Command::Commit(commit("s", 6, &["a", "a"]))), Answer::Refused(Refusal::Invalid(_))));
+    assert!(matches!(
+        state.apply(Command::Commit(commit("s", 6, &["a", "a"]))),
+        MetaReply::Refused(Refusal::Invalid(_))
+    ));
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn refuses_uploads_that_may_have_been_collected() {
     let mut state = started();
     let mut late = commit("s", 1, &["a"]);
     late.uploaded_ms = late.timestamp_ms - UPLOAD_GRACE_MS - 1;
-    assert!(matches!(state.apply(Command::Commit(late.clone())), Answer::Refused(Refusal::UploadTooOld(_))));
+    assert!(matches!(state.apply(Command::Commit(late.clone())), MetaReply::Refused(Refusal::UploadTooOld(_))));
     late.uploaded_ms += 1;
     assert_eq!(versions(state.apply(Command::Commit(late))), (vec![0], false));
 }
@@ -119,9 +122,9 @@ fn refuses_commits_above_the_backlog_limit_until_copies_are_noted() {
     let mut big = commit("s", 1, &["a"]);
     big.tables[0].lines = vec![b'\n'; PENDING_MAX_BYTES as usize].into();
     assert_eq!(versions(state.apply(Command::Commit(big))), (vec![0], false), "the first always fits");
-    assert!(matches!(state.apply(Command::Commit(commit("s", 2, &["b"]))), Answer::Refused(Refusal::Backlog(_))));
+    assert!(matches!(state.apply(Command::Commit(commit("s", 2, &["b"]))), MetaReply::Refused(Refusal::Backlog(_))));
     assert_eq!(versions(state.apply(Command::Commit(commit("s", 1, &["a"])))), (vec![0], true));
-    assert_eq!(state.apply(Command::Copied(vec![(tenant("a"), 0)])), Answer::Done);
+    assert_eq!(state.apply(Command::Copied(vec![(tenant("a"), 0)])), MetaReply::Done);
     assert_eq!(versions(state.apply(Command::Commit(commit("s", 2, &["b"])))), (vec![0], false));
 }
 
@@ -138,18 +141,21 @@ fn a_table_that_waits_for_the_bucket_holds_up_no_other() {
     assert_eq!(versions(state.apply(with_rules(1, &["a"], full))), (vec![0], false), "the first always fits");
     assert_eq!(versions(state.apply(with_rules(2, &["b"], full))), (vec![0], false));
     match state.apply(with_rules(3, &["a", "c"], 1)) {
-        Answer::Refused(refusal @ Refusal::TableBacklog { .. }) => {
+        MetaReply::Refused(refusal @ Refusal::TableBacklog { .. }) => {
             assert!(refusal.to_string().contains("of tenant a "), "{refusal}");
         }
         other => panic!("{other:?}"),
     }
     assert_eq!(versions(state.apply(with_rules(3, &["c"], 1))), (vec![0], false));
     // A commit without rules is limited as on nodes of the first release.
-    assert!(matches!(state.apply(Command::Commit(commit("s", 4, &["d"]))), Answer::Refused(Refusal::Backlog(_))));
+    assert!(matches!(state.apply(Command::Commit(commit("s", 4, &["d"]))), MetaReply::Refused(Refusal::Backlog(_))));
     for (sequence, name) in (4..).zip(["d", "e", "f", "g", "h"]) {
         assert_eq!(versions(state.apply(with_rules(sequence, &[name], full))), (vec![0], false));
     }
-    assert!(matches!(state.apply(with_rules(9, &["i"], full)), Answer::Refused(Refusal::Backlog(_))), "all together");
+    assert!(
+        matches!(state.apply(with_rules(9, &["i"], full)), MetaReply::Refused(Refusal::Backlog(_))),
+        "all together"
+    );
 }
 
 #[test]
@@ -185,7 +191,7 @@ fn a_table_stays_in_the_directory_where_it_was_made() {
     assert_eq!([dir("old*"), dir("new*"), dir("new")], ["tables/old%2A", "tables/new@", "tables/new"]);
     // A node that does not use table rules yet has uploaded to new%2A.
     let answer = state.apply(Command::Commit(commit("c", 1, &["old*", "new*"])));
-    assert!(matches!(&answer, Answer::Refused(Refusal::Conflict(why)) if why.contains("new*")), "{answer:?}");
+    assert!(matches!(&answer, MetaReply::Refused(Refusal::Conflict(why)) if why.contains("new*")), "{answer:?}");
     assert_eq!(versions(state.apply(Command::Commit(commit("c", 1, &["old*", "new"])))), (vec![2, 1], false));
 }
 
@@ -208,7 +214,7 @@ fn the_first_version_makes_the_table_and_only_newer_columns_change_it() {
 }
 
 #[test]
-fn restored_tables_go_on_where_they_stood() {
+fn restored_tables_continue_from_their_version() {
     let mut state = State::default();
     let Command::Init(mut init) = init() else { unreachable!() };
     init.tables.push(RestoredTable {
@@ -242,7 +248,7 @@ proptest! {
                 }
             } else {
                 let answer = state.apply(Command::Commit(commit(names[app], sequence + 1, &names[..=table])));
-                if let Answer::Committed(Committed { versions, repeat: false }) = answer {
+                if let MetaReply::Committed(Committed { versions, repeat: false }) = answer {
                     for (tenant, version) in versions {
                         prop_assert_eq!(contents.insert((tenant, version), (app, sequence)), None);
                     }

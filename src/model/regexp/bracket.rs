@@ -9,12 +9,12 @@ use regex_syntax::hir::{ClassUnicode, ClassUnicodeRange};
 use super::SyntaxError;
 use super::class;
 use super::escape::{Rune, escape};
-use super::parse::until;
+use super::parse::consumed;
 
 /// Parses the class at the start of `input`, and returns it with the remaining text.
-pub(super) fn bracket(whole: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {
+pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {
     let mut class = ClassUnicode::empty();
-    let inner = &whole[1..];
+    let inner = &input[1..];
     let negated = inner.starts_with('^');
     let mut text = inner.strip_prefix('^').unwrap_or(inner);
     let mut first = true;
@@ -32,16 +32,16 @@ pub(super) fn bracket(whole: &str, fold: bool) -> Result<(ClassUnicode, &str), S
             continue;
         }
         let begin = text;
-        let (lo, rest) = one(text, whole)?;
+        let (lo, rest) = parse_char(text, input)?;
         let (mut hi, mut rest) = (lo, rest);
         // `[a-]` is `a` or `-`.
         if rest.len() >= 2 && rest.starts_with('-') && !rest.starts_with("-]") {
-            (hi, rest) = one(&rest[1..], whole)?;
+            (hi, rest) = parse_char(&rest[1..], input)?;
             if hi < lo {
-                return Err(SyntaxError::new("invalid character class range", until(begin, rest)));
+                return Err(SyntaxError::new("invalid character class range", consumed(begin, rest)));
             }
         }
-        single.extend(characters(lo, hi));
+        single.extend(char_range(lo, hi));
         text = rest;
     }
     let mut single = ClassUnicode::new(single);
@@ -56,19 +56,19 @@ pub(super) fn bracket(whole: &str, fold: bool) -> Result<(ClassUnicode, &str), S
 }
 
 /// Parses one character, which may be escaped.
-fn one<'t>(text: &'t str, whole: &str) -> Result<(Rune, &'t str), SyntaxError> {
+fn parse_char<'t>(text: &'t str, input: &str) -> Result<(Rune, &'t str), SyntaxError> {
     if text.starts_with('\\') {
         return escape(text);
     }
     let mut chars = text.chars();
     match chars.next() {
         Some(c) => Ok((Rune(c as u32), chars.as_str())),
-        None => Err(SyntaxError::new("missing closing ]", whole)),
+        None => Err(SyntaxError::new("missing closing ]", input)),
     }
 }
 
 /// Builds a range without surrogates, which cannot occur in UTF-8.
-fn characters(Rune(lo): Rune, Rune(hi): Rune) -> Option<ClassUnicodeRange> {
+fn char_range(Rune(lo): Rune, Rune(hi): Rune) -> Option<ClassUnicodeRange> {
     let lo = char::from_u32(lo).unwrap_or('\u{e000}');
     let hi = char::from_u32(hi).unwrap_or('\u{d7ff}');
     (lo <= hi).then(|| ClassUnicodeRange::new(lo, hi))

@@ -17,7 +17,7 @@ fn ranges(ranges: &[(char, char)]) -> ClassUnicode {
     ClassUnicode::new(ranges.iter().map(|(lo, hi)| ClassUnicodeRange::new(*lo, *hi)))
 }
 
-fn finished(mut class: ClassUnicode, negated: bool, fold: bool) -> ClassUnicode {
+fn fold_and_negate(mut class: ClassUnicode, negated: bool, fold: bool) -> ClassUnicode {
     if fold {
         class.case_fold_simple();
     }
@@ -37,7 +37,7 @@ pub(super) fn escaped(text: &str, fold: bool) -> Result<Option<(ClassUnicode, &s
         Some(b'p' | b'P') => return property(text, fold).map(Some),
         _ => return Ok(None),
     };
-    Ok(Some((finished(class, rest.starts_with(|c: char| c.is_ascii_uppercase()), fold), &rest[1..])))
+    Ok(Some((fold_and_negate(class, rest.starts_with(|c: char| c.is_ascii_uppercase()), fold), &rest[1..])))
 }
 
 /// Parses `\pL`, `\p{Name}` or `\P{^Name}`.
@@ -53,7 +53,7 @@ fn property(text: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError>
     let bare = name.strip_prefix('^').unwrap_or(name);
     negated ^= bare.len() < name.len();
     let class = named(bare).ok_or_else(|| SyntaxError::new(INVALID, &text[..end]))?;
-    Ok((finished(class, negated, fold), &text[end..]))
+    Ok((fold_and_negate(class, negated, fold), &text[end..]))
 }
 
 /// Looks up a Unicode general category or script, ignoring case, spaces, `_` and `-` in the name.
@@ -71,8 +71,8 @@ pub(super) fn named(name: &str) -> Option<ClassUnicode> {
         _ => {}
     }
     lookup(&format!("gc={plain}")).or_else(|| {
-        let whole_name = plain.len() > 4 || plain == "yi" || SHORT_SCRIPTS.contains(&&*plain);
-        whole_name.then(|| lookup(&format!("sc={plain}"))).flatten()
+        let is_full_name = plain.len() > 4 || plain == "yi" || SHORT_SCRIPTS.contains(&&*plain);
+        is_full_name.then(|| lookup(&format!("sc={plain}"))).flatten()
     })
 }
 
@@ -111,5 +111,5 @@ pub(super) fn posix(text: &str, fold: bool) -> Result<Option<(ClassUnicode, &str
         "xdigit" => &[('0', '9'), ('A', 'F'), ('a', 'f')],
         _ => return Err(SyntaxError::new(INVALID, &text[..end])),
     };
-    Ok(Some((finished(ranges(class), bare.len() < name.len(), fold), &text[end..])))
+    Ok(Some((fold_and_negate(ranges(class), bare.len() < name.len(), fold), &text[end..])))
 }

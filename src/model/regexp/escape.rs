@@ -5,7 +5,7 @@
 //! *Not here:* escapes for classes (`class`), assertions and quoting (`parse`).
 
 use super::SyntaxError;
-use super::parse::until;
+use super::parse::consumed;
 
 /// A code point, which may be a surrogate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub(super) fn escape(text: &str) -> Result<(Rune, &str), SyntaxError> {
 }
 
 fn invalid(text: &str, rest: &str) -> SyntaxError {
-    SyntaxError::new("invalid escape sequence", until(text, rest))
+    SyntaxError::new("invalid escape sequence", consumed(text, rest))
 }
 
 /// Parses up to three octal digits; `first` is already consumed.

@@ -3,7 +3,7 @@
 //! Dashboards send lists with thousands of values, so no syntax tree is built for them. A list may be enclosed in
 //! groups, and its values may contain escaped metacharacters.
 
-const SPECIAL: &[char] = &['\\', '.', '+', '*', '?', '(', ')', '|', '[', '{', '^', '$'];
+const METACHARACTERS: &[char] = &['\\', '.', '+', '*', '?', '(', ')', '|', '[', '{', '^', '$'];
 
 /// The values of a list, sorted and deduplicated, or `None` if the pattern is not a list.
 pub(super) fn values(pattern: &str) -> Option<Box<[Box<str>]>> {
@@ -46,7 +46,7 @@ fn without_groups(pattern: &str) -> &str {
 
 fn is_plain(list: &str) -> bool {
     let mut rest = list;
-    while let Some(at) = rest.find(SPECIAL) {
+    while let Some(at) = rest.find(METACHARACTERS) {
         let taken = match rest.as_bytes()[at] {
             b'|' => 1,
             b'\\' if rest.as_bytes().get(at + 1).is_some_and(|c| c.is_ascii() && !c.is_ascii_alphanumeric()) => 2,

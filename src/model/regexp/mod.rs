@@ -25,8 +25,8 @@ use regex_automata::util::captures::Captures;
 use regex_automata::util::syntax;
 use regex_syntax::hir::{Hir, Look};
 
-use parse::{Flags, Parsed};
-use shape::Shape;
+use parse::{Flags, ParsedRegex};
+use shape::PatternShape;
 pub use template::Template;
 
 /// Maximum size in bytes of each of a compiled pattern's two NFAs.
@@ -39,9 +39,9 @@ pub const MOST_BYTES: usize = 256 << 10;
 /// Maximum length of a pattern from a client, if it is a list of plain values.
 pub const MOST_LIST_BYTES: usize = 1 << 20;
 /// Worst-case parser memory per byte of pattern: a class, and its entries in two vectors.
-const TREE_BYTES: usize = 320;
+const TREE_BYTES_PER_PATTERN_BYTE: usize = 320;
 /// Memory overhead per value in a list of plain values.
-const VALUE_BYTES: usize = 48;
+const LIST_VALUE_OVERHEAD_BYTES: usize = 48;
 
 /// Rejects a client's pattern if it is too long. The error states the limits.
 pub fn check_length(pattern: &str) -> Result<(), String> {
@@ -59,9 +59,9 @@ pub fn check_length(pattern: &str) -> Result<(), String> {
 pub fn working_bytes(pattern: &str) -> usize {
     if list::is_list(pattern) {
         let values = 1 + pattern.bytes().filter(|b| *b == b'|').count();
-        return pattern.len() + VALUE_BYTES * values;
+        return pattern.len() + LIST_VALUE_OVERHEAD_BYTES * values;
     }
-    pattern.len() * TREE_BYTES
+    pattern.len() * TREE_BYTES_PER_PATTERN_BYTE
 }
 
 /// The reason a pattern was rejected, in Go's wording.
@@ -88,21 +88,21 @@ impl std::error::Error for SyntaxError {}
 
 /// The pattern of a label matcher. It is anchored at both ends, and `.` also matches newlines.
 pub struct Pattern {
-    shape: Shape,
+    shape: PatternShape,
 }
 
 impl Pattern {
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         if let Some(values) = list::values(pattern) {
-            return Ok(Self { shape: Shape::Set(values) });
+            return Ok(Self { shape: PatternShape::Set(values) });
         }
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
-        let Parsed { hir, .. } = parse::parse(pattern, flags, false)?;
-        let shape = match shape::of(&hir) {
+        let ParsedRegex { hir, .. } = parse::parse(pattern, flags, false)?;
+        let shape = match shape::classify(&hir) {
             Some(shape) => shape,
             None => {
                 let anchored = Hir::concat(vec![Hir::look(Look::Start), hir, Hir::look(Look::End)]);
-                Shape::Other(Box::new(compile(&anchored, pattern)?))
+                PatternShape::Other(Box::new(compile(&anchored, pattern)?))
             }
         };
         Ok(Self { shape })
@@ -116,7 +116,7 @@ impl Pattern {
     /// The matching values, sorted, if they are a known finite set.
     pub fn literals(&self) -> Option<&[Box<str>]> {
         match &self.shape {
-            Shape::Set(values) => Some(values),
+            PatternShape::Set(values) => Some(values),
             _ => None,
         }
     }
@@ -143,7 +143,7 @@ impl Replacer {
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
         // Anchor by string concatenation, like Prometheus: `a)|(b` becomes two alternatives, each anchored at one end.
         let whole = format!("^(?s:{pattern})$");
-        let Parsed { hir, names } = parse::parse(&whole, Flags::default(), true)?;
+        let ParsedRegex { hir, names } = parse::parse(&whole, Flags::default(), true)?;
         Ok(Self { regex: compile(&hir, &whole)?, names })
     }
 
@@ -163,13 +163,13 @@ impl Replacer {
     }
 
     /// Like [`Replacer::replace`], but fails with the replacement's length if it exceeds `max_bytes`.
-    pub fn replace_within(&self, value: &str, template: &Template, most: usize) -> Result<Option<String>, usize> {
+    pub fn replace_within(&self, value: &str, template: &Template, max_bytes: usize) -> Result<Option<String>, usize> {
         let mut found: Captures = self.regex.create_captures();
         self.regex.captures(value, &mut found);
         if !found.is_match() {
             return Ok(None);
         }
-        template.expand(|group| found.get_group(group).map(|span| &value[span]), most).map(Some)
+        template.expand(|group| found.get_group(group).map(|span| &value[span]), max_bytes).map(Some)
     }
 }
 
@@ -181,7 +181,7 @@ pub struct Search {
 
 impl Search {
     pub fn new(pattern: &str) -> Result<Self, SyntaxError> {
-        let Parsed { hir, names } = parse::parse(pattern, Flags::default(), true)?;
+        let ParsedRegex { hir, names } = parse::parse(pattern, Flags::default(), true)?;
         Ok(Self { regex: compile(&hir, pattern)?, names })
     }
 

@@ -30,21 +30,21 @@ pub(super) struct Flags {
     pub non_greedy: bool,
 }
 
-pub(super) struct Parsed {
+pub(super) struct ParsedRegex {
     pub hir: Hir,
     /// Capture group names by index. Group 0 is the entire match.
     pub names: Vec<Option<Box<str>>>,
 }
 
 /// A subtree, with the measurements needed to enforce the limits.
-struct Item {
+struct Subtree {
     hir: Hir,
     height: u32,
     /// The largest product of nested repeat counts in the subtree.
     copies: i64,
 }
 
-impl Item {
+impl Subtree {
     fn leaf(hir: Hir) -> Self {
         Self { hir, height: 1, copies: 1 }
     }
@@ -52,57 +52,58 @@ impl Item {
 
 /// A group that is not closed yet. The outermost group is the entire pattern.
 #[derive(Default)]
-struct Group {
+struct OpenGroup {
     /// The flags to restore when the group closes.
-    outside: Flags,
+    outer_flags: Flags,
     capture: Option<u32>,
     /// Alternatives before the last `|`.
-    alternatives: Vec<Item>,
+    alternatives: Vec<Subtree>,
     /// Subtrees of the current alternative.
-    items: Vec<Item>,
+    items: Vec<Subtree>,
     /// Literal characters after `items`. They become one subtree, unless a repetition splits off the last character.
     text: String,
 }
 
-impl Group {
+impl OpenGroup {
     /// Moves the pending literal characters into `items`.
-    fn end_text(&mut self) {
+    fn flush_literal(&mut self) {
         if !self.text.is_empty() {
-            self.items.push(Item::leaf(Hir::literal(std::mem::take(&mut self.text).into_bytes())));
+            self.items.push(Subtree::leaf(Hir::literal(std::mem::take(&mut self.text).into_bytes())));
         }
     }
 
     /// Removes the last character or subtree, as the operand of a repetition.
-    fn pop(&mut self) -> Option<Item> {
+    fn pop(&mut self) -> Option<Subtree> {
         let last = self.text.pop();
-        self.end_text();
-        last.map_or_else(|| self.items.pop(), |c| Some(Item::leaf(Hir::literal(c.to_string().into_bytes()))))
+        self.flush_literal();
+        last.map_or_else(|| self.items.pop(), |c| Some(Subtree::leaf(Hir::literal(c.to_string().into_bytes()))))
     }
 }
 
 struct Parser<'p> {
-    whole: &'p str,
+    pattern: &'p str,
     flags: Flags,
     captures: bool,
     names: Vec<Option<Box<str>>>,
-    outer: Vec<Group>,
-    group: Group,
+    outer: Vec<OpenGroup>,
+    group: OpenGroup,
 }
 
 /// Parses a pattern. If `captures` is false, the tree has no capture groups.
-pub(super) fn parse(whole: &str, flags: Flags, captures: bool) -> Result<Parsed, SyntaxError> {
-    let mut parser = Parser { whole, flags, captures, names: vec![None], outer: Vec::new(), group: Group::default() };
+pub(super) fn parse(pattern: &str, flags: Flags, captures: bool) -> Result<ParsedRegex, SyntaxError> {
+    let mut parser =
+        Parser { pattern, flags, captures, names: vec![None], outer: Vec::new(), group: OpenGroup::default() };
     parser.run()?;
     if !parser.outer.is_empty() {
-        return Err(SyntaxError::new("missing closing )", whole));
+        return Err(SyntaxError::new("missing closing )", pattern));
     }
     let item = parser.join_group()?;
-    Ok(Parsed { hir: item.hir, names: parser.names })
+    Ok(ParsedRegex { hir: item.hir, names: parser.names })
 }
 
 impl<'p> Parser<'p> {
     fn run(&mut self) -> Result<(), SyntaxError> {
-        let mut rest = self.whole;
+        let mut rest = self.pattern;
         let mut last_repeat = None;
         while let Some(c) = rest.chars().next() {
             let (before, after) = (rest, &rest[c.len_utf8()..]);
@@ -118,7 +119,7 @@ impl<'p> Parser<'p> {
                     after
                 }
                 '|' => {
-                    self.group.end_text();
+                    self.group.flush_literal();
                     let items = std::mem::take(&mut self.group.items);
                     self.group.alternatives.push(self.join(items, Hir::concat)?);
                     after
@@ -150,10 +151,10 @@ impl<'p> Parser<'p> {
                         after
                     }
                     Some((min, max, after)) => {
-                        let most = max.unwrap_or(0);
-                        let counts = [min, most];
+                        let upper = max.unwrap_or(0);
+                        let counts = [min, upper];
                         if !counts.iter().all(|n| (0..=MAX_REPEAT).contains(n)) || max.is_some_and(|max| min > max) {
-                            return Err(SyntaxError::new("invalid repeat count", until(before, after)));
+                            return Err(SyntaxError::new("invalid repeat count", consumed(before, after)));
                         }
                         repeat = Some(before);
                         self.repeat((min, max), true, before, after, last_repeat)?
@@ -172,8 +173,8 @@ impl<'p> Parser<'p> {
 
     /// Appends a leaf to the open group, and returns `rest` unchanged.
     fn push<'r>(&mut self, hir: Hir, rest: &'r str) -> &'r str {
-        self.group.end_text();
-        self.group.items.push(Item::leaf(hir));
+        self.group.flush_literal();
+        self.group.items.push(Subtree::leaf(hir));
         rest
     }
 
@@ -193,22 +194,22 @@ impl<'p> Parser<'p> {
             capture = Some(self.names.len() as u32);
             self.names.push(name.map(Box::from));
         }
-        self.group.end_text();
-        let group = Group { outside: self.flags, capture, ..Group::default() };
+        self.group.flush_literal();
+        let group = OpenGroup { outer_flags: self.flags, capture, ..OpenGroup::default() };
         self.outer.push(std::mem::replace(&mut self.group, group));
     }
 
     fn close(&mut self) -> Result<(), SyntaxError> {
         let mut item = self.join_group()?;
         let Some(outer) = self.outer.pop() else {
-            return Err(SyntaxError::new("unexpected )", self.whole));
+            return Err(SyntaxError::new("unexpected )", self.pattern));
         };
         let group = std::mem::replace(&mut self.group, outer);
-        self.flags = group.outside;
+        self.flags = group.outer_flags;
         if let (Some(index), true) = (group.capture, self.captures) {
             // Go allows duplicate group names, so names are stored outside the tree.
             let capture = Capture { index, name: None, sub: Box::new(item.hir) };
-            item = Item { hir: Hir::capture(capture), height: item.height + 1, copies: item.copies };
+            item = Subtree { hir: Hir::capture(capture), height: item.height + 1, copies: item.copies };
             self.check_height(&item)?;
         }
         self.group.items.push(item);
@@ -216,8 +217,8 @@ impl<'p> Parser<'p> {
     }
 
     /// Combines the alternatives of the open group into one subtree.
-    fn join_group(&mut self) -> Result<Item, SyntaxError> {
-        self.group.end_text();
+    fn join_group(&mut self) -> Result<Subtree, SyntaxError> {
+        self.group.flush_literal();
         let items = std::mem::take(&mut self.group.items);
         let last = self.join(items, Hir::concat)?;
         let mut alternatives = std::mem::take(&mut self.group.alternatives);
@@ -225,18 +226,18 @@ impl<'p> Parser<'p> {
         self.join(alternatives, Hir::alternation)
     }
 
-    fn join(&self, items: Vec<Item>, how: fn(Vec<Hir>) -> Hir) -> Result<Item, SyntaxError> {
+    fn join(&self, items: Vec<Subtree>, combine: fn(Vec<Hir>) -> Hir) -> Result<Subtree, SyntaxError> {
         let inner = items.iter().map(|i| i.height).max().unwrap_or(0);
         let height = if items.len() > 1 { inner + 1 } else { inner.max(1) };
         let copies = items.iter().map(|i| i.copies).max().unwrap_or(1);
-        let item = Item { hir: how(items.into_iter().map(|i| i.hir).collect()), height, copies };
+        let item = Subtree { hir: combine(items.into_iter().map(|i| i.hir).collect()), height, copies };
         self.check_height(&item)?;
         Ok(item)
     }
 
-    fn check_height(&self, item: &Item) -> Result<(), SyntaxError> {
+    fn check_height(&self, item: &Subtree) -> Result<(), SyntaxError> {
         if item.height > MAX_HEIGHT {
-            return Err(SyntaxError::new("expression nests too deeply", self.whole));
+            return Err(SyntaxError::new("expression nests too deeply", self.pattern));
         }
         Ok(())
     }
@@ -299,10 +300,10 @@ impl<'p> Parser<'p> {
             (after, greedy) = (rest, !greedy);
         }
         if let Some(last) = last_repeat {
-            return Err(SyntaxError::new("invalid nested repetition operator", until(last, after)));
+            return Err(SyntaxError::new("invalid nested repetition operator", consumed(last, after)));
         }
         let Some(item) = self.group.pop() else {
-            return Err(SyntaxError::new("missing argument to repetition operator", until(before, after)));
+            return Err(SyntaxError::new("missing argument to repetition operator", consumed(before, after)));
         };
         let copies = match max.unwrap_or(min) {
             _ if !counted => item.copies,
@@ -311,10 +312,10 @@ impl<'p> Parser<'p> {
             times => times.saturating_mul(item.copies),
         };
         if copies > MAX_REPEAT {
-            return Err(SyntaxError::new("invalid repeat count", until(before, after)));
+            return Err(SyntaxError::new("invalid repeat count", consumed(before, after)));
         }
         let repetition = Repetition { min: min as u32, max: max.map(|m| m as u32), greedy, sub: Box::new(item.hir) };
-        let item = Item { hir: Hir::repetition(repetition), height: item.height + 1, copies };
+        let item = Subtree { hir: Hir::repetition(repetition), height: item.height + 1, copies };
         self.check_height(&item)?;
         self.group.items.push(item);
         Ok(after)
@@ -354,7 +355,7 @@ impl<'p> Parser<'p> {
 }
 
 /// The prefix of `text` that precedes its suffix `rest`.
-pub(super) fn until<'r>(text: &'r str, rest: &str) -> &'r str {
+pub(super) fn consumed<'r>(text: &'r str, rest: &str) -> &'r str {
     &text[..text.len().saturating_sub(rest.len())]
 }
 

@@ -10,11 +10,11 @@ use super::class;
 /// A replacement template, resolved against the capture groups of a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Template {
-    parts: Vec<Part>,
+    parts: Vec<ReplacementPart>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Part {
+enum ReplacementPart {
     Text(String),
     Group(usize),
     /// All groups with one name. Expands to the first group that matched.
@@ -38,26 +38,30 @@ impl Template {
                 continue;
             };
             text = rest;
-            parts.push(Part::Text(std::mem::take(&mut plain)));
+            parts.push(ReplacementPart::Text(std::mem::take(&mut plain)));
             parts.push(match number(name) {
-                Some(group) => Part::Group(group),
+                Some(group) => ReplacementPart::Group(group),
                 None => {
                     let of_name = |(_, n): &(usize, &Option<Box<str>>)| n.as_deref() == Some(name);
-                    Part::Named(names.iter().enumerate().filter(of_name).map(|(i, _)| i).collect())
+                    ReplacementPart::Named(names.iter().enumerate().filter(of_name).map(|(i, _)| i).collect())
                 }
             });
         }
         plain.push_str(text);
-        parts.push(Part::Text(plain));
-        parts.retain(|part| *part != Part::Text(String::new()));
+        parts.push(ReplacementPart::Text(plain));
+        parts.retain(|part| *part != ReplacementPart::Text(String::new()));
         Self { parts }
     }
 
     /// Expands the template, looking up captures with `group`. Fails with the result's length if it exceeds
     /// `max_bytes`.
-    pub(super) fn expand<'v>(&'v self, group: impl Fn(usize) -> Option<&'v str>, most: usize) -> Result<String, usize> {
+    pub(super) fn expand<'v>(
+        &'v self,
+        group: impl Fn(usize) -> Option<&'v str>,
+        max_bytes: usize,
+    ) -> Result<String, usize> {
         let length = self.parts.iter().map(|part| part.text(&group).len()).sum();
-        if length > most {
+        if length > max_bytes {
             return Err(length);
         }
         let mut out = String::with_capacity(length);
@@ -66,7 +70,7 @@ impl Template {
     }
 }
 
-impl Part {
+impl ReplacementPart {
     fn text<'v>(&'v self, group: &impl Fn(usize) -> Option<&'v str>) -> &'v str {
         let found = match self {
             Self::Text(text) => Some(&**text),

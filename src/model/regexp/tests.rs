@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::shape::Shape;
+use super::shape::PatternShape;
 use super::*;
 
 fn error(pattern: &str) -> String {
@@ -66,7 +66,7 @@ fn errors_are_worded_as_go_words_them() {
 }
 
 #[test]
-fn reads_what_go_reads() {
+fn accepts_go_syntax() {
     for (pattern, value) in [
         // Literal braces and brackets.
         ("a{", "a{"),
@@ -141,10 +141,12 @@ fn reads_what_go_reads() {
 #[test]
 fn simple_patterns_need_no_engine() {
     let shape = |pattern: &str| match Pattern::new(pattern).unwrap().shape {
-        Shape::Set(values) => values.join(","),
-        Shape::Around { prefix, suffix, some } => format!("{prefix}{}{suffix}", if some { ".+" } else { ".*" }),
-        Shape::Contains(text) => format!(".*{text}.*"),
-        Shape::Other(_) => "engine".to_owned(),
+        PatternShape::Set(values) => values.join(","),
+        PatternShape::PrefixSuffix { prefix, suffix, needs_gap: some } => {
+            format!("{prefix}{}{suffix}", if some { ".+" } else { ".*" })
+        }
+        PatternShape::Contains(text) => format!(".*{text}.*"),
+        PatternShape::Other(_) => "engine".to_owned(),
     };
     for (pattern, want) in [
         ("", ""),
@@ -177,7 +179,7 @@ fn simple_patterns_need_no_engine() {
 }
 
 #[test]
-fn clients_may_list_more_than_they_may_describe() {
+fn plain_lists_have_a_higher_length_limit() {
     let pods: Vec<String> = (0..3000).map(|i| format!("shop-frontend-{:040}-{i:05}\\.a", i * 7919)).collect();
     for list in [pods.join("|"), format!("({})", pods.join("|")), format!("(?:{})", pods.join("|"))] {
         assert!(list.len() > 180_000 && check_length(&list).is_ok());
@@ -265,12 +267,12 @@ proptest! {
 
     /// The fast path for lists yields the same values as the full parser.
     #[test]
-    fn lists_are_what_the_parser_reads(pattern in r"(\(|\(\?:)?([ab1.]|\\[.|()ab1\-]|\||\{|\}|\]|é|\?){0,8}\)?") {
+    fn list_fast_path_agrees_with_the_parser(pattern in r"(\(|\(\?:)?([ab1.]|\\[.|()ab1\-]|\||\{|\}|\]|é|\?){0,8}\)?") {
         let flags = Flags { dot_matches_newline: true, ..Flags::default() };
-        let parsed = parse::parse(&pattern, flags, false).ok().and_then(|parsed| shape::of(&parsed.hir));
+        let parsed = parse::parse(&pattern, flags, false).ok().and_then(|parsed| shape::classify(&parsed.hir));
         if let Some(values) = list::values(&pattern) {
             match parsed {
-                Some(Shape::Set(theirs)) => prop_assert_eq!(values, theirs, "{}", pattern),
+                Some(PatternShape::Set(theirs)) => prop_assert_eq!(values, theirs, "{}", pattern),
                 _ => prop_assert!(false, "{} is not a list", pattern),
             }
         }

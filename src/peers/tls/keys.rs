@@ -28,7 +28,7 @@ use crate::error::{HasKind, Kind};
 const HTTP_2: &[u8] = b"h2";
 
 /// The error text for a file that cannot be parsed, for example because it is still being written.
-const NOT_WHOLE: &str = "is not a complete PEM file";
+const INCOMPLETE_PEM: &str = "is not a complete PEM file";
 
 /// An invalid TLS setting or file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,21 +47,21 @@ impl HasKind for TlsError {
 
 /// The content of a PEM file at the time it was read.
 #[derive(PartialEq)]
-struct File {
+struct PemFile {
     setting: &'static str,
     path: String,
     pem: Vec<u8>,
 }
 
-impl File {
+impl PemFile {
     async fn read(setting: &'static str, path: &str) -> Result<Self, TlsError> {
         let read = tokio::fs::read(path).await;
         let mut file = Self { setting, path: path.to_owned(), pem: Vec::new() };
-        file.pem = read.map_err(|e| file.wrong(e))?;
+        file.pem = read.map_err(|e| file.invalid(e))?;
         Ok(file)
     }
 
-    fn wrong(&self, reason: impl fmt::Display) -> TlsError {
+    fn invalid(&self, reason: impl fmt::Display) -> TlsError {
         TlsError { setting: self.setting, value: self.path.clone(), reason: reason.to_string() }
     }
 
@@ -69,63 +69,68 @@ impl File {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.pem).collect();
         match all {
             Ok(all) if !all.is_empty() => Ok(all),
-            _ => Err(self.wrong(NOT_WHOLE)),
+            _ => Err(self.invalid(INCOMPLETE_PEM)),
         }
     }
 }
 
 /// The contents of all three files from one reload.
 #[derive(PartialEq)]
-pub(super) struct Files {
-    certificate: File,
-    key: File,
-    authorities: File,
+pub(super) struct TlsFiles {
+    certificate: PemFile,
+    key: PemFile,
+    ca: PemFile,
 }
 
-impl Files {
+impl TlsFiles {
     pub(super) async fn read(settings: &GrpcTls) -> Result<Self, TlsError> {
         Ok(Self {
-            certificate: File::read("cert_file", &settings.cert_file).await?,
-            key: File::read("key_file", &settings.key_file).await?,
-            authorities: File::read("ca_file", &settings.ca_file).await?,
+            certificate: PemFile::read("cert_file", &settings.cert_file).await?,
+            key: PemFile::read("key_file", &settings.key_file).await?,
+            ca: PemFile::read("ca_file", &settings.ca_file).await?,
         })
     }
 }
 
 /// The TLS configurations for new connections.
-pub(super) struct Keys {
-    pub(super) files: Files,
+pub(super) struct TlsKeys {
+    pub(super) files: TlsFiles,
     pub(super) client: TlsConnector,
     pub(super) server: TlsAcceptor,
     /// When the certificate expires, seconds since the Unix epoch.
     pub(super) expires: i64,
 }
 
-impl Keys {
+impl TlsKeys {
     /// Validates the files and builds the configurations. If `name` is set, the certificate must be valid for it.
-    pub(super) fn new(files: Files, name: Option<&ServerName<'_>>, clock: &Arc<dyn Clock>) -> Result<Self, TlsError> {
-        let (certificate, authorities) = (&files.certificate, &files.authorities);
+    pub(super) fn new(
+        files: TlsFiles,
+        name: Option<&ServerName<'_>>,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<Self, TlsError> {
+        let (certificate, ca) = (&files.certificate, &files.ca);
         let chain = certificate.certificates()?;
-        let key = PrivateKeyDer::from_pem_slice(&files.key.pem).map_err(|_| files.key.wrong(NOT_WHOLE))?;
+        let key = PrivateKeyDer::from_pem_slice(&files.key.pem).map_err(|_| files.key.invalid(INCOMPLETE_PEM))?;
         let mut roots = RootCertStore::empty();
-        for root in authorities.certificates()? {
-            roots.add(root).map_err(|e| authorities.wrong(e))?;
+        for root in ca.certificates()? {
+            roots.add(root).map_err(|e| ca.invalid(e))?;
         }
         let (provider, roots) = (Arc::new(aws_lc_rs::default_provider()), Arc::new(roots));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let verifier = verifier.build().map_err(|e| authorities.wrong(e))?;
-        let expires = check_own(&chain, &*verifier, name, clock).map_err(|e| certificate.wrong(said(&e)))?;
+        let verifier = verifier.build().map_err(|e| ca.invalid(e))?;
+        let expires =
+            check_own(&chain, &*verifier, name, clock).map_err(|e| certificate.invalid(describe_error(&e)))?;
 
-        let (time, wrong) = (Arc::new(Time(Arc::clone(clock))), |e| files.key.wrong(e));
+        let (time, invalid) = (Arc::new(TlsClock(Arc::clone(clock))), |e| files.key.invalid(e));
         let server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time) as _);
-        let server = server.with_protocol_versions(&[&TLS13]).map_err(wrong)?.with_client_cert_verifier(verifier);
-        let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(wrong)?;
+        let server = server.with_protocol_versions(&[&TLS13]).map_err(invalid)?.with_client_cert_verifier(verifier);
+        let mut server = server.with_single_cert(chain.clone(), key.clone_key()).map_err(invalid)?;
         // Disable session resumption, which would skip certificate verification.
         server.send_tls13_tickets = 0;
         server.alpn_protocols = vec![HTTP_2.to_vec()];
         let client = ClientConfig::builder_with_details(provider, time);
-        let client = client.with_protocol_versions(&[&TLS13]).map_err(wrong)?.with_root_certificates(roots);
-        let mut client = client.with_client_auth_cert(chain, key).map_err(wrong)?;
+        let client = client.with_protocol_versions(&[&TLS13]).map_err(invalid)?.with_root_certificates(roots);
+        let mut client = client.with_client_auth_cert(chain, key).map_err(invalid)?;
         client.alpn_protocols = vec![HTTP_2.to_vec()];
         let (client, server) = (Arc::new(client).into(), Arc::new(server).into());
         Ok(Self { files, client, server, expires })
@@ -139,14 +144,14 @@ fn check_own(
     name: Option<&ServerName<'_>>,
     clock: &Arc<dyn Clock>,
 ) -> Result<i64, rustls::Error> {
-    let (own, between) = (&chain[0], &chain[1..]);
-    verifier.verify_client_cert(own, between, now(clock))?;
+    let (own, intermediates) = (&chain[0], &chain[1..]);
+    verifier.verify_client_cert(own, intermediates, now(clock))?;
     if let Some(name) = name {
-        carries(own, name)?;
+        verify_name(own, name)?;
     }
     // rustls reports the expiry time only in the error for an expired certificate.
     let at_the_end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    match verifier.verify_client_cert(own, between, at_the_end_of_time) {
+    match verifier.verify_client_cert(own, intermediates, at_the_end_of_time) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
             Ok(i64::try_from(not_after.as_secs()).unwrap_or(i64::MAX))
         }
@@ -155,18 +160,18 @@ fn check_own(
 }
 
 /// Checks that an already verified certificate is valid for `name`.
-pub(super) fn carries(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
+pub(super) fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), rustls::Error> {
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
 /// Describes an error for operators. The same cause always gives the same text.
-pub(super) fn said(e: &rustls::Error) -> String {
+pub(super) fn describe_error(e: &rustls::Error) -> String {
     match e {
-        rustls::Error::InvalidCertificate(wrong) => match wrong {
+        rustls::Error::InvalidCertificate(invalid) => match invalid {
             CertificateError::ExpiredContext { .. } => "the certificate has expired".to_owned(),
             CertificateError::NotValidYetContext { .. } => "the certificate is not valid yet".to_owned(),
             CertificateError::UnknownIssuer => "the certificate is not signed by a CA in ca_file".to_owned(),
-            wrong => wrong.to_string(),
+            invalid => invalid.to_string(),
         },
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => "the other side speaks no TLS".to_owned(),
         e => e.to_string(),
@@ -174,15 +179,15 @@ pub(super) fn said(e: &rustls::Error) -> String {
 }
 
 /// The node's clock, for certificates.
-struct Time(Arc<dyn Clock>);
+struct TlsClock(Arc<dyn Clock>);
 
-impl TimeProvider for Time {
+impl TimeProvider for TlsClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(now(&self.0))
     }
 }
 
-impl fmt::Debug for Time {
+impl fmt::Debug for TlsClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Time")
     }

@@ -90,11 +90,11 @@ impl Call {
     }
 
     /// Takes a string argument, which must be UTF-8 like all label names and values.
-    fn text(&mut self, i: usize, what: &str) -> Result<String, Error> {
+    fn text(&mut self, i: usize, error_prefix: &str) -> Result<String, Error> {
         match self.take(i) {
             Value::Text(bytes) => match String::from_utf8(bytes.into_vec()) {
                 Ok(text) => Ok(text),
-                Err(e) => Err(Error::query(format!("{what}: {}", String::from_utf8_lossy(e.as_bytes())))),
+                Err(e) => Err(Error::query(format!("{error_prefix}: {}", String::from_utf8_lossy(e.as_bytes())))),
             },
             _ => Err(Error::query("BUG: argument is not a string")),
         }
@@ -217,9 +217,9 @@ impl Call {
             let labels = of.labels(native);
             let (mut nan, mut skewed) = (false, false);
             let column = of.map_native(native, |step, h| {
-                let (value, why) = quantile(q.at(step), h);
-                nan |= why == Some(NanObservations::Result);
-                skewed |= why == Some(NanObservations::Skew);
+                let (value, nan_effect) = quantile(q.at(step), h);
+                nan |= nan_effect == Some(NanObservations::Result);
+                skewed |= nan_effect == Some(NanObservations::Skew);
                 value
             });
             let text = "input to histogram_quantile has NaN observations, result is";

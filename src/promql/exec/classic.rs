@@ -109,14 +109,14 @@ impl Histograms {
         for (step, h) in &column.histograms {
             let step = *step as usize;
             // The conflict is annotated when the classic histogram is evaluated.
-            if !native.twin.is_some_and(|twin| self.is_there(&self.classic[twin], step)) {
+            if !native.twin.is_some_and(|twin| self.is_present(&self.classic[twin], step)) {
                 out.values[step] = f(step, h);
             }
         }
         out
     }
 
-    fn is_there(&self, classic: &Classic, step: usize) -> bool {
+    fn is_present(&self, classic: &Classic, step: usize) -> bool {
         classic.members.iter().any(|(_, i)| !is_absent(self.series[*i].column.values[step]))
     }
 

@@ -14,7 +14,7 @@ use super::error::Error;
 use crate::error;
 
 /// Granularity of reservations from a meter.
-const STEP_BYTES: usize = 256 << 10;
+const RESERVATION_BYTES: usize = 256 << 10;
 
 const RUNNING: u8 = 0;
 const CANCELLED: u8 = 1;
@@ -118,7 +118,7 @@ impl Budget {
         if self.bytes > self.limits.max_bytes {
             return Err(Error::TooManyBytes { limit: self.limits.max_bytes });
         }
-        self.take_missing()
+        self.reserve_shortfall()
     }
 
     /// Checks that `bytes` more would fit, without charging them. Call it before allocating.
@@ -132,20 +132,20 @@ impl Budget {
     pub fn release(&mut self, samples: usize, bytes: usize) {
         self.samples = self.samples.saturating_sub(samples);
         self.bytes = self.bytes.saturating_sub(bytes);
-        self.give_surplus_back();
+        self.release_surplus();
     }
 
     /// Replaces all current charges with these totals.
     pub fn settle(&mut self, samples: usize, bytes: usize) -> Result<(), Error> {
         (self.samples, self.bytes) = (samples, bytes);
-        self.give_surplus_back();
+        self.release_surplus();
         self.hold(0, 0)
     }
 
-    fn take_missing(&mut self) -> Result<(), Error> {
+    fn reserve_shortfall(&mut self) -> Result<(), Error> {
         let Some(meter) = self.meter.as_ref().filter(|_| self.bytes > self.metered) else { return Ok(()) };
         let missing = self.bytes - self.metered;
-        let step = missing.next_multiple_of(STEP_BYTES);
+        let step = missing.next_multiple_of(RESERVATION_BYTES);
         // Near the limit, the exact amount may fit although a full increment does not.
         let taken = match meter.take(step) {
             Ok(()) => step,
@@ -155,12 +155,12 @@ impl Budget {
         Ok(())
     }
 
-    fn give_surplus_back(&mut self) {
+    fn release_surplus(&mut self) {
         let surplus = self.metered.saturating_sub(self.bytes);
-        if let Some(meter) = self.meter.as_ref().filter(|_| surplus >= 2 * STEP_BYTES) {
+        if let Some(meter) = self.meter.as_ref().filter(|_| surplus >= 2 * RESERVATION_BYTES) {
             // Keep one increment, because released bytes are usually needed again.
-            meter.give_back(surplus - STEP_BYTES);
-            self.metered -= surplus - STEP_BYTES;
+            meter.give_back(surplus - RESERVATION_BYTES);
+            self.metered -= surplus - RESERVATION_BYTES;
         }
     }
 }
@@ -190,7 +190,7 @@ mod tests {
     impl Meter for Counting {
         fn take(&self, bytes: usize) -> Result<(), error::Error> {
             self.calls.fetch_add(1, Ordering::Relaxed);
-            if self.held.load(Ordering::Relaxed) + bytes > 10 * STEP_BYTES + 7 {
+            if self.held.load(Ordering::Relaxed) + bytes > 10 * RESERVATION_BYTES + 7 {
                 return Err(error::Error::new(Kind::Limited, "full"));
             }
             self.held.fetch_add(bytes, Ordering::Relaxed);
@@ -204,26 +204,26 @@ mod tests {
     }
 
     #[test]
-    fn small_columns_are_metered_in_steps_and_everything_comes_back() {
+    fn small_columns_are_metered_in_increments_and_fully_released() {
         let meter = Arc::new(Counting::default());
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), Some(meter.clone()));
         for _ in 0..10_000 {
             budget.hold(1, 100).unwrap();
         }
         let held = || meter.held.load(Ordering::Relaxed);
-        assert!((1_000_000..1_000_000 + STEP_BYTES).contains(&held()), "{}", held());
+        assert!((1_000_000..1_000_000 + RESERVATION_BYTES).contains(&held()), "{}", held());
         assert!(meter.calls.load(Ordering::Relaxed) < 6);
         budget.release(10_000, 1_000_000);
-        assert!(held() <= 2 * STEP_BYTES);
+        assert!(held() <= 2 * RESERVATION_BYTES);
         drop(budget);
         assert_eq!(held(), 0);
     }
 
     #[test]
-    fn what_fits_without_a_whole_step_is_had_and_what_does_not_is_refused_before_it_is_made() {
+    fn reservations_are_exact_near_the_limit() {
         let meter = Arc::new(Counting::default());
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), Some(meter.clone()));
-        budget.hold(0, 10 * STEP_BYTES + 3).unwrap();
+        budget.hold(0, 10 * RESERVATION_BYTES + 3).unwrap();
         budget.room(4).unwrap();
         assert!(matches!(budget.room(5), Err(Error::Bytes(e)) if e.message == "full"));
     }

@@ -23,13 +23,13 @@ const FLOAT_BYTES: usize = 16;
 
 /// How a plan node's steps map to the query's steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Share {
+enum StepMapping {
     /// One to one.
     Steps,
     /// The node's single step is repeated for all query steps.
     Once,
     /// The node is inside a subquery and uses its steps.
-    Inside,
+    Subquery,
 }
 
 /// Samples per step.
@@ -42,13 +42,13 @@ pub struct SampleCounts {
     /// Samples at each step that no earlier step used.
     pub read: Vec<u64>,
     /// Indexed by plan node.
-    shares: Vec<Share>,
+    mappings: Vec<StepMapping>,
 }
 
 impl SampleCounts {
     pub fn new(plan: &Plan) -> Self {
         let steps = plan.grid.len();
-        Self { grid: plan.grid, queryable: vec![0; steps], read: vec![0; steps], shares: shares(plan) }
+        Self { grid: plan.grid, queryable: vec![0; steps], read: vec![0; steps], mappings: mappings(plan) }
     }
 
     /// Counts the samples that an instant vector selector selected from one series.
@@ -84,16 +84,16 @@ impl SampleCounts {
     }
 
     fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, seen: u64, new: u64) {
-        match self.shares[node.0 as usize] {
-            Share::Steps => {
+        match self.mappings[node.0 as usize] {
+            StepMapping::Steps => {
                 self.queryable[step] += seen;
                 self.read[step] += new;
             }
-            Share::Once => {
+            StepMapping::Once => {
                 self.queryable.iter_mut().for_each(|n| *n += seen);
                 self.read[0] += new;
             }
-            Share::Inside => {
+            StepMapping::Subquery => {
                 let since = grid.at(step).saturating_sub(self.grid.start).max(0);
                 let first = (since as u64).div_ceil(self.grid.step.max(1) as u64) as usize;
                 self.read[first.min(self.grid.len() - 1)] += new;
@@ -110,18 +110,18 @@ fn floats_of(h: &Histogram) -> u64 {
 }
 
 /// Derives each node's mapping from the root down. Inputs precede their consumers, so this iterates in reverse.
-fn shares(plan: &Plan) -> Vec<Share> {
-    let mut shares = vec![Share::Steps; plan.nodes.len()];
+fn mappings(plan: &Plan) -> Vec<StepMapping> {
+    let mut mappings = vec![StepMapping::Steps; plan.nodes.len()];
     for at in (0..plan.nodes.len()).rev() {
-        let own = shares[at];
+        let own = mappings[at];
         let op = &plan.nodes[at].op;
         let within = match (op, own) {
-            (Op::Repeat(_), Share::Steps) => Share::Once,
+            (Op::Repeat(_), StepMapping::Steps) => StepMapping::Once,
             _ => own,
         };
-        op.inputs(|input, subquery| shares[input.0 as usize] = if subquery { Share::Inside } else { within });
+        op.inputs(|input, subquery| mappings[input.0 as usize] = if subquery { StepMapping::Subquery } else { within });
     }
-    shares
+    mappings
 }
 
 #[cfg(test)]
@@ -130,7 +130,7 @@ mod tests {
     use crate::model::Span;
 
     #[test]
-    fn a_histogram_counts_for_the_floats_it_takes_the_place_of() {
+    fn a_histogram_is_weighted_by_its_size() {
         let h = Histogram {
             positive_spans: vec![Span { offset: 0, length: 4 }],
             positive: vec![1.0; 4],

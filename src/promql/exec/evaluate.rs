@@ -42,11 +42,11 @@ pub struct Evaluation<'a> {
     fetched: Fetched,
     pub(super) budget: Budget,
     /// Samples and bytes held in `values`.
-    kept: (usize, usize),
+    retained: (usize, usize),
     cancel: &'a CancelToken,
     helpers: &'a Helpers,
     pub(super) notes: Annotations,
-    said: Said,
+    shared_notes: Said,
     pub(super) removal: NameRemoval,
     pub(super) entangled: bool,
     /// Partial aggregation results from other cluster nodes.
@@ -65,19 +65,19 @@ impl<'a> Evaluation<'a> {
     ) -> Self {
         let removal = if options.delayed_name_removal { NameRemoval::Delayed } else { NameRemoval::AtOnce };
         let (values, fetched) = (Values::new(plan), Fetched::new(plan, sets));
-        let kept = (0, plan.nodes.len() * size_of::<Option<Value>>());
-        let (said, entangled, partials) = (Said::default(), false, Partials::default());
+        let retained = (0, plan.nodes.len() * size_of::<Option<Value>>());
+        let (shared_notes, entangled, partials) = (Said::default(), false, Partials::default());
         Self {
             plan,
             options,
             values,
             fetched,
             budget,
-            kept,
+            retained,
             cancel,
             helpers,
             notes,
-            said,
+            shared_notes,
             removal,
             entangled,
             partials,
@@ -87,10 +87,10 @@ impl<'a> Evaluation<'a> {
     /// Evaluates all nodes and returns the value of the root.
     pub fn run(&mut self) -> Result<Value, Error> {
         for id in (0..self.plan.nodes.len() as u32).map(NodeId) {
-            self.said.begin(self.plan, id, &mut self.notes);
+            self.shared_notes.begin(self.plan, id, &mut self.notes);
             if !self.plan.node(id).streamed {
                 self.step(id)?;
-                self.said.end(id, &mut self.notes);
+                self.shared_notes.end(id, &mut self.notes);
             }
         }
         self.take(self.plan.root)
@@ -101,9 +101,9 @@ impl<'a> Evaluation<'a> {
         self.cancel.check()?;
         let value = self.eval(id)?;
         let (samples, bytes) = value.size();
-        self.kept = (self.kept.0 + samples, self.kept.1 + bytes);
+        self.retained = (self.retained.0 + samples, self.retained.1 + bytes);
         // The node's consumed inputs and temporaries have been freed.
-        self.budget.settle(self.kept.0, self.kept.1)?;
+        self.budget.settle(self.retained.0, self.retained.1)?;
         self.values.keep(id, value);
         Ok(())
     }
@@ -128,7 +128,7 @@ impl<'a> Evaluation<'a> {
             Op::Matrix(range) => self.matrix(id, range),
             Op::Repeat(input) => self.repeat(*input, steps),
             Op::Same(of) => {
-                self.said.repeat(*of, (plan.span(*of), node.span), &mut self.notes);
+                self.shared_notes.repeat(*of, (plan.span(*of), node.span), &mut self.notes);
                 self.take(*of)
             }
             Op::ScalarBinary { op: op @ (BinaryOp::TrimUpper | BinaryOp::TrimLower), .. } => {
@@ -176,7 +176,7 @@ impl<'a> Evaluation<'a> {
         let taken = taken.ok_or_else(|| Error::query("BUG: a node was used before it was evaluated"))?;
         let (samples, bytes) = taken.value.size();
         if taken.last {
-            self.kept = (self.kept.0 - samples, self.kept.1 - bytes);
+            self.retained = (self.retained.0 - samples, self.retained.1 - bytes);
             self.budget.release(samples, 0);
         } else {
             // Not the last use, so this value is a copy.

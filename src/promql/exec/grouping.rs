@@ -21,8 +21,8 @@ use crate::promql::operator::AggregateOp;
 use crate::promql::plan::{Fragment, NodeId, Op};
 
 /// Reasons why partial results cannot be merged.
-const NAMES: &str = "series of different metrics lose their names";
-const PLACES: &str = "an annotation has two positions, or there are too many annotations";
+const MIXED_METRIC_NAMES: &str = "series of different metrics lose their names";
+const AMBIGUOUS_ANNOTATIONS: &str = "an annotation has two positions, or there are too many annotations";
 
 impl Evaluation<'_> {
     /// Evaluates an aggregation node.
@@ -62,7 +62,7 @@ impl Evaluation<'_> {
             (op, None) => {
                 let mut aggregation = Aggregation::new(*op, keys, steps, input_span);
                 match self.partials.remove(&id) {
-                    Some(others) => aggregation = self.merge(*input, aggregation.mergeable(), others)?,
+                    Some(remote) => aggregation = self.merge(*input, aggregation.mergeable(), remote)?,
                     None => drop(self.feed(*input, &mut aggregation)?),
                 }
                 Ok(Value::Vector(aggregation.finish(&mut self.notes).into()))
@@ -78,7 +78,7 @@ impl Evaluation<'_> {
         let mut metric = None;
         if at_once && aggregation.is_mergeable() && pipeline.drops_names() {
             if pipeline.mixes_names() {
-                return Err(Error::NotMergeable(NAMES));
+                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
             }
             metric = pipeline.metric().map(Box::from);
         } else if at_once && self.may_collide(&pipeline) {
@@ -107,26 +107,26 @@ impl Evaluation<'_> {
     }
 
     /// Aggregates the local series and merges in the remote partial results.
-    fn merge(&mut self, input: NodeId, mut here: Aggregation, others: Vec<Partial>) -> Result<Aggregation, Error> {
+    fn merge(&mut self, input: NodeId, mut local: Aggregation, remote: Vec<Partial>) -> Result<Aggregation, Error> {
         let before = std::mem::take(&mut self.notes);
-        let mut metric = self.feed(input, &mut here)?;
-        let mut said = std::mem::replace(&mut self.notes, before);
-        for Partial { rows, end } in others {
+        let mut metric = self.feed(input, &mut local)?;
+        let mut merged_notes = std::mem::replace(&mut self.notes, before);
+        for Partial { rows, end } in remote {
             if end.metric.is_some() && metric.is_some() && end.metric != metric {
-                return Err(Error::NotMergeable(NAMES));
+                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
             }
             metric = metric.or(end.metric);
-            if !said.agrees(&end.notes) {
-                return Err(Error::NotMergeable(PLACES));
+            if !merged_notes.agrees(&end.notes) {
+                return Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS));
             }
-            said.merge(end.notes);
+            merged_notes.merge(end.notes);
             self.budget.samples_read += end.samples_read;
             for row in rows {
-                here.absorb(row, &mut self.budget)?;
+                local.absorb(row, &mut self.budget)?;
             }
         }
-        self.notes.merge(said);
-        if self.notes.is_whole() { Ok(here) } else { Err(Error::NotMergeable(PLACES)) }
+        self.notes.merge(merged_notes);
+        if self.notes.is_whole() { Ok(local) } else { Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS)) }
     }
 
     /// Evaluates a fragment over the local series.

@@ -24,7 +24,7 @@ enum Total {
         with_floats: bool,
     },
     /// Floats came first.
-    BehindFloats,
+    AfterFloats,
 }
 
 impl HistogramCell {
@@ -38,7 +38,7 @@ impl HistogramCell {
 
     /// Creates the cell for a step that already has floats.
     pub fn behind_floats() -> Self {
-        Self { total: Total::BehindFloats, hints: HintsSeen::default() }
+        Self { total: Total::AfterFloats, hints: HintsSeen::default() }
     }
 
     /// Adds a histogram of `metric`. `span` locates the aggregated expression; `floats` is set if the step has floats.
@@ -46,7 +46,7 @@ impl HistogramCell {
         let added = match &mut self.total {
             Total::Sum(sum) => sum.add(h, 1.0),
             Total::Mean(mean) => mean.push(h),
-            Total::Incompatible { .. } | Total::BehindFloats => return,
+            Total::Incompatible { .. } | Total::AfterFloats => return,
         };
         self.hints.see(h.reset_hint);
         match added {
@@ -68,7 +68,7 @@ impl HistogramCell {
         let out = match self.total {
             Total::Sum(sum) => sum.finish(),
             Total::Mean(mean) => mean.finish(),
-            Total::Incompatible { .. } | Total::BehindFloats => return None,
+            Total::Incompatible { .. } | Total::AfterFloats => return None,
         };
         if self.hints.conflict() {
             notes.warning(span, wording::conflicting_resets("aggregation"));

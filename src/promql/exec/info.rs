@@ -37,14 +37,14 @@ pub fn info(
     let target_info = Matcher::equal(METRIC_NAME, TARGET_INFO);
     let names = if names.is_empty() && data.is_empty() { vec![&target_info] } else { names };
     // Info series in `base` pass through unchanged. Only a positive name matcher can identify them.
-    let tells = names.iter().any(|m| !m.op.is_negative());
-    let is_info = |l: &Labels| tells && names.iter().all(|m| m.matches(l.metric()));
+    let has_positive_matcher = names.iter().any(|m| !m.op.is_negative());
+    let is_info = |l: &Labels| has_positive_matcher && names.iter().all(|m| m.matches(l.metric()));
     if info.iter().any(|s| !s.column.histograms.is_empty()) {
         return Err(Error::query("info sample should be float"));
     }
     check_newest(&base, &is_info, info, steps, budget)?;
     let pairing = Pairing::new(info, &data, budget)?;
-    let mut out = Out { index: KeyIndex::default(), series: Vec::new(), steps, budget };
+    let mut out = InfoOutput { index: KeyIndex::default(), series: Vec::new(), steps, budget };
     for s in base {
         out.budget.check()?;
         if is_info(&s.labels) {
@@ -125,14 +125,14 @@ fn newest<'s>(times: impl Iterator<Item = (&'s Series, f64)>) -> Result<Option<&
     Ok(best.map(|(series, _)| series))
 }
 
-struct Out<'b> {
+struct InfoOutput<'b> {
     index: KeyIndex,
     series: Vec<Series>,
     steps: usize,
     budget: &'b mut Budget,
 }
 
-impl Out<'_> {
+impl InfoOutput<'_> {
     fn number(&mut self, labels: &Labels, dropped: bool) -> Result<usize, Error> {
         let (n, new) = self.index.number(labels.canonical(), self.budget)?;
         if new {
@@ -178,7 +178,7 @@ impl<'a> Pairing<'a> {
         Ok(Self { info, data, keys, by_target })
     }
 
-    fn enrich(&self, base: &Series, steps: usize, out: &mut Out<'_>) -> Result<(), Error> {
+    fn enrich(&self, base: &Series, steps: usize, out: &mut InfoOutput<'_>) -> Result<(), Error> {
         let target = self.keys.of(&base.labels);
         let none = Vec::new();
         let metrics = if target.is_empty() { &none } else { self.by_target.get(&target).unwrap_or(&none) };

@@ -35,10 +35,10 @@ pub struct Join<'a> {
 const CHECK_EVERY: usize = 1024;
 
 /// A matching error and the step at which it occurs.
-type Failure = (usize, Error);
+type MatchFailure = (usize, Error);
 
 /// A matched pair of series, recorded to detect duplicate matches. `None` stands for the fill value.
-struct Outcome {
+struct MatchedPair {
     signature: usize,
     many: Option<usize>,
     one: Option<usize>,
@@ -59,16 +59,16 @@ struct Sides {
 
 impl Sides {
     /// Whether the series has a sample before step `until`.
-    fn begins(&self, series: &Series) -> bool {
+    fn has_samples(&self, series: &Series) -> bool {
         (0..self.until).any(|step| series.column.has(step))
     }
 
     /// Restricts the join to the steps before `until` and to series with a sample there.
-    fn cut(&mut self, until: usize) {
+    fn truncate(&mut self, until: usize) {
         self.until = until;
         let (mut ones, mut manys) = (std::mem::take(&mut self.ones), std::mem::take(&mut self.manys));
-        ones.iter_mut().for_each(|ones| ones.retain(|o| self.begins(&self.one[*o as usize])));
-        manys.iter_mut().for_each(|manys| manys.retain(|m| self.begins(&self.many[*m as usize])));
+        ones.iter_mut().for_each(|ones| ones.retain(|o| self.has_samples(&self.one[*o as usize])));
+        manys.iter_mut().for_each(|manys| manys.retain(|m| self.has_samples(&self.many[*m as usize])));
         (self.ones, self.manys) = (ones, manys);
     }
 }
@@ -85,12 +85,12 @@ impl Join<'_> {
         let mut failed = self.check_one_side(&sides, budget)?;
         if let Some((step, _)) = failed {
             // Only an earlier error matters now, and the full join could be very large.
-            sides.cut(step);
+            sides.truncate(step);
         }
-        let (mut out, outcomes) = self.combine_all(&sides, notes, budget)?;
+        let (mut out, pairs) = self.combine_all(&sides, notes, budget)?;
         let unique = match self.matching.cardinality {
             Cardinality::OneToOne => self.check_one_to_one(&sides, budget)?,
-            _ => self.check_unique(&sides, &out, &outcomes, budget)?,
+            _ => self.check_unique(&sides, &out, &pairs, budget)?,
         };
         // At the same step, an error on the "one" side takes precedence.
         if let Some(later) = unique
@@ -112,50 +112,50 @@ impl Join<'_> {
         sides: &Sides,
         notes: &mut Annotations,
         budget: &mut Budget,
-    ) -> Result<(Vec<Series>, Vec<Outcome>), Error> {
+    ) -> Result<(Vec<Series>, Vec<MatchedPair>), Error> {
         // With `group_right` Prometheus does not swap the fill values along with the sides: `fill_left` is that of the
         // "many" side always.
         let (fill_many, fill_one) = (self.matching.fill_left, self.matching.fill_right);
-        let (mut out, mut outcomes) = (Vec::new(), Vec::new());
-        let mut keep = |series: Series, outcome: Outcome, budget: &mut Budget| {
+        let (mut out, mut pairs) = (Vec::new(), Vec::new());
+        let mut keep = |series: Series, pair: MatchedPair, budget: &mut Budget| {
             out.push(series);
-            outcomes.push(outcome);
-            budget.hold(0, out[out.len() - 1].bytes() + size_of::<Outcome>())
+            pairs.push(pair);
+            budget.hold(0, out[out.len() - 1].bytes() + size_of::<MatchedPair>())
         };
-        for (m, many) in sides.many.iter().enumerate().filter(|(_, many)| sides.begins(many)) {
+        for (m, many) in sides.many.iter().enumerate().filter(|(_, many)| sides.has_samples(many)) {
             let signature = sides.many_signature[m];
             let ones = &sides.ones[signature];
             for &o in ones {
                 budget.check()?;
                 let one = &sides.one[o as usize];
                 // When several series share a signature over time, most do not overlap this one.
-                if ones.len() > 1 && !meet(&many.column, &one.column) {
+                if ones.len() > 1 && !overlap(&many.column, &one.column) {
                     continue;
                 }
                 let column = self.combine(&many.column, &one.column, notes);
-                let outcome = Outcome { signature, many: Some(m), one: Some(o as usize) };
-                keep(self.series(many, &one.labels, column), outcome, budget)?;
+                let pair = MatchedPair { signature, many: Some(m), one: Some(o as usize) };
+                keep(self.series(many, &one.labels, column), pair, budget)?;
             }
             if let Some(fill) = fill_one {
                 budget.check()?;
                 let column = self.combine_fill(&many.column, &sides.one, ones, fill, true, notes);
                 let labels = signature_labels_of(self.matching, &many.labels);
-                let outcome = Outcome { signature, many: Some(m), one: None };
-                keep(self.series(many, &labels, column), outcome, budget)?;
+                let pair = MatchedPair { signature, many: Some(m), one: None };
+                keep(self.series(many, &labels, column), pair, budget)?;
             }
         }
         if let Some(fill) = fill_many {
-            for (o, one) in sides.one.iter().enumerate().filter(|(_, one)| sides.begins(one)) {
+            for (o, one) in sides.one.iter().enumerate().filter(|(_, one)| sides.has_samples(one)) {
                 budget.check()?;
                 let signature = sides.one_signature[o];
                 let column = self.combine_fill(&one.column, &sides.many, &sides.manys[signature], fill, false, notes);
                 let labels = signature_labels_of(self.matching, &one.labels);
                 let stand_in = Series { labels, dropped: false, column: Column::default() };
-                let outcome = Outcome { signature, many: None, one: Some(o) };
-                keep(self.series(&stand_in, &one.labels, column), outcome, budget)?;
+                let pair = MatchedPair { signature, many: None, one: Some(o) };
+                keep(self.series(&stand_in, &one.labels, column), pair, budget)?;
             }
         }
-        Ok((out, outcomes))
+        Ok((out, pairs))
     }
 
     fn swapped(&self) -> bool {
@@ -198,7 +198,7 @@ impl Join<'_> {
     }
 
     /// Finds the first step at which two series on the "one" side share a signature, which is an error.
-    fn check_one_side(&self, sides: &Sides, budget: &Budget) -> Result<Option<Failure>, Error> {
+    fn check_one_side(&self, sides: &Sides, budget: &Budget) -> Result<Option<MatchFailure>, Error> {
         let mut first: Option<(usize, u32, u32)> = None;
         if sides.ones.iter().all(|ones| ones.len() < 2) {
             return Ok(None);
@@ -221,9 +221,9 @@ impl Join<'_> {
         }
         let Some((step, a, b)) = first else { return Ok(None) };
         let (a, b) = (&sides.one[a as usize].labels, &sides.one[b as usize].labels);
-        let group = Plain(&signature_labels_of(self.matching, a)).to_string();
+        let group = PlainLabels(&signature_labels_of(self.matching, a)).to_string();
         let side = if self.swapped() { "left" } else { "right" };
-        let mut pair = [Plain(a).to_string(), Plain(b).to_string()];
+        let mut pair = [PlainLabels(a).to_string(), PlainLabels(b).to_string()];
         pair.sort();
         let text = format!(
             "found duplicate series for the match group {group} on the {side} hand-side of the operation: \
@@ -234,18 +234,21 @@ impl Join<'_> {
     }
 
     /// One-to-one: no two series of a signature may be matched on one step.
-    fn check_one_to_one(&self, sides: &Sides, budget: &mut Budget) -> Result<Option<Failure>, Error> {
+    fn check_one_to_one(&self, sides: &Sides, budget: &mut Budget) -> Result<Option<MatchFailure>, Error> {
         let mut first: Option<usize> = None;
         for (signature, manys) in sides.manys.iter().enumerate().filter(|(_, m)| m.len() > 1) {
-            let outcome =
-                |m: u32, one: Option<u32>| Outcome { signature, many: Some(m as usize), one: one.map(|o| o as usize) };
+            let pair = |m: u32, one: Option<u32>| MatchedPair {
+                signature,
+                many: Some(m as usize),
+                one: one.map(|o| o as usize),
+            };
             let fills = usize::from(self.matching.fill_right.is_some());
-            budget.room(manys.len() * (sides.ones[signature].len() + fills) * size_of::<Outcome>())?;
-            let mut pairs: Vec<Outcome> = Vec::new();
+            budget.room(manys.len() * (sides.ones[signature].len() + fills) * size_of::<MatchedPair>())?;
+            let mut pairs: Vec<MatchedPair> = Vec::new();
             for m in manys {
                 budget.check()?;
-                pairs.extend(sides.ones[signature].iter().map(|o| outcome(*m, Some(*o))));
-                pairs.extend(self.matching.fill_right.map(|_| outcome(*m, None)));
+                pairs.extend(sides.ones[signature].iter().map(|o| pair(*m, Some(*o))));
+                pairs.extend(self.matching.fill_right.map(|_| pair(*m, None)));
             }
             let found = self.first_with_two(sides, pairs.iter(), budget)?;
             first = first.into_iter().chain(found).min();
@@ -258,16 +261,16 @@ impl Join<'_> {
     fn first_with_two<'o>(
         &self,
         sides: &Sides,
-        pairs: impl Iterator<Item = &'o Outcome> + Clone,
+        pairs: impl Iterator<Item = &'o MatchedPair> + Clone,
         budget: &Budget,
     ) -> Result<Option<usize>, Error> {
         for step in 0..sides.until {
             let mut matched = 0;
-            for (i, outcome) in pairs.clone().enumerate() {
+            for (i, pair) in pairs.clone().enumerate() {
                 if i % CHECK_EVERY == 0 {
                     budget.check()?;
                 }
-                matched += usize::from(self.is_matched(sides, outcome, step));
+                matched += usize::from(self.is_matched(sides, pair, step));
                 if matched == 2 {
                     return Ok(Some(step));
                 }
@@ -338,15 +341,15 @@ impl Join<'_> {
         &self,
         sides: &Sides,
         out: &[Series],
-        outcomes: &[Outcome],
+        pairs: &[MatchedPair],
         budget: &mut Budget,
-    ) -> Result<Option<Failure>, Error> {
-        type Same<'o> = SmallVec<[&'o Outcome; 1]>;
-        budget.hold(0, 2 * outcomes.len() * size_of::<((usize, &str), Same<'_>)>())?;
+    ) -> Result<Option<MatchFailure>, Error> {
+        type Same<'o> = SmallVec<[&'o MatchedPair; 1]>;
+        budget.hold(0, 2 * pairs.len() * size_of::<((usize, &str), Same<'_>)>())?;
         let mut seen: HashMap<(usize, &str), Same<'_>> = HashMap::new();
-        for (i, outcome) in outcomes.iter().enumerate() {
+        for (i, pair) in pairs.iter().enumerate() {
             budget.check()?;
-            seen.entry((outcome.signature, out[i].labels.canonical())).or_default().push(outcome);
+            seen.entry((pair.signature, out[i].labels.canonical())).or_default().push(pair);
         }
         let mut first: Option<usize> = None;
         for same in seen.values().filter(|same| same.len() > 1) {
@@ -359,17 +362,17 @@ impl Join<'_> {
 
     /// Whether a pair is combined at `step`: both sides have a sample, or one does and the fill value replaces the
     /// other.
-    fn is_matched(&self, sides: &Sides, outcome: &Outcome, step: usize) -> bool {
+    fn is_matched(&self, sides: &Sides, pair: &MatchedPair, step: usize) -> bool {
         let absent = |series: &[Series], of: &[u32]| !of.iter().any(|i| series[*i as usize].column.has(step));
         let fill = |v: Option<f64>| v.map(Sample::Float);
-        let many = match outcome.many {
+        let many = match pair.many {
             Some(m) => sides.many[m].column.sample(step),
-            None if absent(&sides.many, &sides.manys[outcome.signature]) => fill(self.matching.fill_left),
+            None if absent(&sides.many, &sides.manys[pair.signature]) => fill(self.matching.fill_left),
             None => None,
         };
-        let one = match outcome.one {
+        let one = match pair.one {
             Some(o) => sides.one[o].column.sample(step),
-            None if absent(&sides.one, &sides.ones[outcome.signature]) => fill(self.matching.fill_right),
+            None if absent(&sides.one, &sides.ones[pair.signature]) => fill(self.matching.fill_right),
             None => None,
         };
         let (Some(many), Some(one)) = (many, one) else { return false };
@@ -379,7 +382,7 @@ impl Join<'_> {
 }
 
 /// Whether two columns have a sample on the same step.
-fn meet(a: &Column, b: &Column) -> bool {
+fn overlap(a: &Column, b: &Column) -> bool {
     (0..a.values.len()).any(|step| a.has(step) && b.has(step))
 }
 
@@ -388,9 +391,9 @@ fn signature_labels_of(matching: &Matching, labels: &Labels) -> Labels {
 }
 
 /// Formats a label set with `__name__` as an ordinary label, as Prometheus does in errors.
-struct Plain<'a>(&'a Labels);
+struct PlainLabels<'a>(&'a Labels);
 
-impl std::fmt::Display for Plain<'_> {
+impl std::fmt::Display for PlainLabels<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         use crate::model::labels::{Quoted, is_legacy_label_name};
         f.write_str("{")?;

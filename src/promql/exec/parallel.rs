@@ -33,7 +33,7 @@ use crate::promql::annotations::Annotations;
 const RUN_BYTES: usize = 4 << 20;
 
 /// Runs allowed in flight in addition to one per thread.
-const AHEAD: usize = 2;
+const EXTRA_RUNS: usize = 2;
 
 /// Name of the helper threads.
 pub const THREAD_NAME: &str = "query-helper";
@@ -68,38 +68,38 @@ impl Seen {
         }
         // Each thread holds its own decoded batch. Together they may use a quarter of the query's memory limit.
         let batch = left[0].1.batch();
-        let together = left.iter().take(cut.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
-        let decoded = self.read_bytes * together.max(1);
-        let bearable = context.max_bytes / 4 / decoded.max(1);
-        let helpers = context.helpers.borrow(bearable.min(series / cut.shortest_run));
+        let batch_len = left.iter().take(cut.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
+        let decoded = self.read_bytes * batch_len.max(1);
+        let max_helpers = context.max_bytes / 4 / decoded.max(1);
+        let helpers = context.helpers.borrow(max_helpers.min(series / cut.shortest_run));
         let threads = helpers.count + 1;
-        let buffers = threads + AHEAD + threads;
+        let buffers = threads + EXTRA_RUNS + threads;
         let bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
         let longest = (bytes / self.column_bytes.max(8 * steps).max(1)).min(cut.longest_run);
         if helpers.count == 0 || longest == 0 {
             return None;
         }
         let shortest = cut.shortest_run.min(longest);
-        let alone = (series / (4 * threads)).clamp(shortest, longest);
-        Some(Share { helpers, lengths: Lengths { shortest, longest, alone }, decoded })
+        let unbatched = (series / (4 * threads)).clamp(shortest, longest);
+        Some(Share { helpers, lengths: RunLengths { shortest, longest, unbatched }, decoded })
     }
 }
 
 /// The borrowed helpers, and how work is divided among them.
 pub struct Share<'h> {
     helpers: Borrowed<'h>,
-    lengths: Lengths,
+    lengths: RunLengths,
     /// Approximate decoded bytes that each helper holds at a time.
     decoded: usize,
 }
 
 /// Run lengths, in series.
-struct Lengths {
+struct RunLengths {
     /// Once this long, a run ends at the next batch boundary.
     shortest: usize,
     longest: usize,
     /// Run length for series that are not decoded in batches.
-    alone: usize,
+    unbatched: usize,
 }
 
 /// Computes `series` with helpers and hands them to `take` in order.
@@ -111,12 +111,19 @@ pub fn run(
     take: &mut Take<'_>,
 ) -> Result<(), Error> {
     let Share { helpers, lengths, decoded } = share;
-    let queue = Queue {
-        state: Mutex::new(State { series, begun: 0, taken: 0, done: BTreeMap::new(), spare: Vec::new(), made: 0 }),
+    let queue = RunQueue {
+        state: Mutex::new(RunQueueState {
+            series,
+            begun: 0,
+            taken: 0,
+            done: BTreeMap::new(),
+            spare: Vec::new(),
+            allocated: 0,
+        }),
         changed: Condvar::new(),
         stopped: AtomicBool::new(false),
         lengths,
-        ahead: helpers.count + 1 + AHEAD,
+        ahead: helpers.count + 1 + EXTRA_RUNS,
     };
     let (queue, cancel) = (&queue, context.cancel);
     std::thread::scope(|scope| {
@@ -135,18 +142,18 @@ pub fn run(
 }
 
 /// The work queue shared by the query thread and its helpers.
-struct Queue {
-    state: Mutex<State>,
+struct RunQueue {
+    state: Mutex<RunQueueState>,
     /// Signalled when a run is finished or consumed, and on stop.
     changed: Condvar,
     /// Set once the query thread stops consuming runs.
     stopped: AtomicBool,
-    lengths: Lengths,
+    lengths: RunLengths,
     /// Maximum runs in flight.
     ahead: usize,
 }
 
-struct State {
+struct RunQueueState {
     /// Series not yet assigned to a run.
     series: std::vec::IntoIter<Ranked>,
     /// Number of runs started.
@@ -158,17 +165,17 @@ struct State {
     /// Consumed runs, kept to reuse their columns.
     spare: Vec<Run>,
     /// Number of runs allocated.
-    made: usize,
+    allocated: usize,
 }
 
 /// The query thread's next action.
-enum Turn {
+enum ConsumerAction {
     Take(Run),
     Compute(usize, Run),
-    Over,
+    Stop,
 }
 
-impl Queue {
+impl RunQueue {
     /// Computes runs until there are none left.
     fn help(&self, mut worker: Worker, cancel: &CancelToken) {
         while let Some((number, mut run)) = self.begin_or_wait() {
@@ -197,19 +204,19 @@ impl Queue {
     }
 
     /// Starts the next run, unless no series remain or too many runs are in flight.
-    fn begin(&self, state: &mut State) -> Option<(usize, Run)> {
+    fn begin(&self, state: &mut RunQueueState) -> Option<(usize, Run)> {
         if state.series.as_slice().is_empty() || state.begun >= state.taken + self.ahead {
             return None;
         }
         let mut run = state.spare.pop().unwrap_or_else(|| {
-            state.made += 1;
+            state.allocated += 1;
             Run::default()
         });
         while let Some((rank, input)) = state.series.next() {
             let batch = input.batch();
             run.inputs.push((rank, input));
             let (length, next) = (run.inputs.len(), state.series.as_slice().first().map_or(0, |(_, i)| i.batch()));
-            let full = if batch == 0 { self.lengths.alone } else { self.lengths.longest };
+            let full = if batch == 0 { self.lengths.unbatched } else { self.lengths.longest };
             if length >= full || (batch != 0 && next != batch && length >= self.lengths.shortest) {
                 break;
             }
@@ -223,17 +230,17 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    fn turn(&self, number: usize) -> Turn {
+    fn next_action(&self, number: usize) -> ConsumerAction {
         let mut state = self.state.lock();
         loop {
             if let Some(run) = state.done.remove(&number) {
-                return Turn::Take(run);
+                return ConsumerAction::Take(run);
             }
             if let Some((number, run)) = self.begin(&mut state) {
-                return Turn::Compute(number, run);
+                return ConsumerAction::Compute(number, run);
             }
             if state.begun == number {
-                return Turn::Over;
+                return ConsumerAction::Stop;
             }
             self.changed.wait(&mut state);
         }
@@ -245,7 +252,7 @@ impl Queue {
         state.taken += 1;
         state.spare.push(run);
         self.changed.notify_all();
-        state.made
+        state.allocated
     }
 
     fn take_in_order(
@@ -258,19 +265,19 @@ impl Queue {
         let (mut number, mut charged, mut largest) = (0, 0, 0);
         let mut out = Series::default();
         loop {
-            let mut run = match self.turn(number) {
-                Turn::Over => break,
-                Turn::Compute(ahead, mut run) if ahead > number => {
+            let mut run = match self.next_action(number) {
+                ConsumerAction::Stop => break,
+                ConsumerAction::Compute(ahead, mut run) if ahead > number => {
                     run.compute(worker, context.cancel, &self.stopped);
                     self.finish(ahead, run);
                     continue;
                 }
                 // This run is next in order, so consume it directly, without buffering.
-                Turn::Compute(_, mut run) => {
+                ConsumerAction::Compute(_, mut run) => {
                     run.inputs.drain(..).try_for_each(|next| one(worker, next, &mut out, context, take).map(|_| ()))?;
                     run
                 }
-                Turn::Take(mut run) => {
+                ConsumerAction::Take(mut run) => {
                     largest = run.bytes.max(largest);
                     run.take(context, take)?;
                     run
@@ -289,7 +296,7 @@ impl Queue {
     }
 }
 
-struct StopOnDrop<'a>(&'a Queue);
+struct StopOnDrop<'a>(&'a RunQueue);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -304,7 +311,7 @@ impl Drop for StopOnDrop<'_> {
 #[derive(Default)]
 struct Run {
     inputs: Vec<Ranked>,
-    computed: Vec<Computed>,
+    computed: Vec<ComputedSeries>,
     /// Number of valid entries in `computed`; the rest are kept for their allocations.
     used: usize,
     notes: Annotations,
@@ -314,7 +321,7 @@ struct Run {
 }
 
 #[derive(Default)]
-struct Computed {
+struct ComputedSeries {
     rank: u32,
     read: Read,
     has_samples: bool,
@@ -332,7 +339,7 @@ impl Run {
                 return;
             }
             if self.used == self.computed.len() {
-                self.computed.push(Computed::default());
+                self.computed.push(ComputedSeries::default());
             }
             let computed = &mut self.computed[self.used];
             let (read, outcome) = worker.column(input, &mut computed.series, &mut self.notes);

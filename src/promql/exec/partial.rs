@@ -22,7 +22,7 @@ use crate::promql::position::Span;
 pub const VERSION: u32 = 1;
 
 /// Size at which an encoded chunk is closed.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 const ROW: u8 = 1;
 const END: u8 = 2;
@@ -117,7 +117,7 @@ pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
             push_text(&mut out, row.labels.canonical());
             push_text(&mut out, row.first.canonical());
             row.cells.write(&mut out);
-            if out.len() >= PIECE_BYTES {
+            if out.len() >= CHUNK_BYTES {
                 done.push(std::mem::take(&mut out));
             }
         }
@@ -166,7 +166,7 @@ impl Reader {
             match *kind {
                 ROW => {
                     let mut shared = data;
-                    let texts = texts_of(&mut shared).ok_or_else(|| malformed("row", data))?;
+                    let texts = max_labels_len(&mut shared).ok_or_else(|| malformed("row", data))?;
                     let cells = self.shapes[at].steps * Cells::bytes_per_step(self.shapes[at].op);
                     admit(size_of::<Row>() + 2 * (texts + 2 * size_of::<usize>()) + cells.min(3 * data.len()))?;
                     let row = row(self.shapes[at], &mut data).ok_or_else(|| malformed("row", data))?;
@@ -197,7 +197,7 @@ fn malformed(what: &'static str, data: &[u8]) -> Malformed {
 }
 
 /// Length in bytes of the longer of a row's two label sets.
-fn texts_of(data: &mut &[u8]) -> Option<usize> {
+fn max_labels_len(data: &mut &[u8]) -> Option<usize> {
     take_number(data)?;
     data.split_off_first()?;
     let labels = take_text(data)?.len();
@@ -221,8 +221,8 @@ fn end(data: &mut &[u8]) -> Option<End> {
     let mut notes = Annotations::default();
     for _ in 0..take_number(data)? {
         let warning = take_flag(data)?;
-        let mut place = || u32::try_from(take_number(data)?).ok();
-        let span = Span { start: place()?, end: place()? };
+        let mut offset = || u32::try_from(take_number(data)?).ok();
+        let span = Span { start: offset()?, end: offset()? };
         let text = take_text(data)?;
         if warning { notes.warning(span, text) } else { notes.info(span, text) }
     }

@@ -281,7 +281,7 @@ fn check_modifiers(function: FunctionName, range: &RangeVector) -> Result<(), Er
 }
 
 /// The steps on which a factor is not between 0 and 1.
-fn check_factors(what: &str, short: &str, values: &[f64]) -> Vec<(usize, String)> {
+fn check_factors(name: &str, short: &str, values: &[f64]) -> Vec<(usize, String)> {
     let bad = values.iter().enumerate().filter(|(_, v)| **v <= 0.0 || **v >= 1.0);
-    bad.map(|(step, v)| (step, format!("invalid {what} factor. Expected: 0 < {short} < 1, got: {v:.6}"))).collect()
+    bad.map(|(step, v)| (step, format!("invalid {name} factor. Expected: 0 < {short} < 1, got: {v:.6}"))).collect()
 }

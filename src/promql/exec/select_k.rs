@@ -142,8 +142,8 @@ impl SelectK<'_> {
         let (groups, labels) = self.groups(&input, budget)?;
         // Per-series overhead: a heap entry, an output position, and the input and output entries.
         let lists = size_of::<(f64, usize)>() + size_of::<usize>() + 2 * size_of::<Option<Series>>();
-        budget.hold(0, lists * input.len() + size_of::<Chosen>() * labels.len())?;
-        let mut chosen: Vec<Chosen> = (0..labels.len()).map(|_| Chosen::default()).collect();
+        budget.hold(0, lists * input.len() + size_of::<TopKHeap>() * labels.len())?;
+        let mut chosen: Vec<TopKHeap> = (0..labels.len()).map(|_| TopKHeap::default()).collect();
         let mut columns: Vec<Option<Column>> = vec![None; input.len()];
         let mut order = Vec::new();
         let offsets: Vec<f64> = match self.op {
@@ -152,7 +152,7 @@ impl SelectK<'_> {
         };
         for step in 0..self.steps {
             budget.check()?;
-            chosen.iter_mut().for_each(Chosen::clear);
+            chosen.iter_mut().for_each(TopKHeap::clear);
             for (i, s) in input.iter().enumerate() {
                 let Some(sample) = s.column.sample(step) else { continue };
                 let offset = offsets.get(i).copied().unwrap_or(0.0);
@@ -191,7 +191,7 @@ impl SelectK<'_> {
     #[allow(clippy::too_many_arguments, reason = "selecting a sample depends on all of these")]
     fn offer(
         &self,
-        group: &mut Chosen,
+        group: &mut TopKHeap,
         i: usize,
         sample: &Sample,
         offset: f64,
@@ -222,13 +222,13 @@ impl SelectK<'_> {
 
 /// A group's best series so far, in a heap with the worst at the root.
 #[derive(Default)]
-struct Chosen {
+struct TopKHeap {
     heap: Vec<(f64, usize)>,
     /// At some step, a series was excluded while another with the same value was kept.
     tied: bool,
 }
 
-impl Chosen {
+impl TopKHeap {
     fn clear(&mut self) {
         self.heap.clear();
     }
@@ -337,15 +337,15 @@ pub fn count_values(
         *count = if is_absent(*count) { 1.0 } else { *count + 1.0 };
     };
     // Caches the output index by the value's bits, because formatting is slow and values repeat.
-    let mut known: HashMap<u64, usize> = HashMap::new();
+    let mut index_by_value: HashMap<u64, usize> = HashMap::new();
     for s in input {
-        known.clear();
+        index_by_value.clear();
         for (step, v) in s.column.values.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
-            let n = match known.get(&v.to_bits()) {
+            let n = match index_by_value.get(&v.to_bits()) {
                 Some(n) => *n,
                 None => {
                     let n = number(s, &format_f(*v), &mut out)?;
-                    known.insert(v.to_bits(), n);
+                    index_by_value.insert(v.to_bits(), n);
                     n
                 }
             };

@@ -18,16 +18,16 @@ use crate::promql::position::Span;
 use crate::promql::source::SelectedSeries;
 
 /// A value and its number of remaining uses.
-struct Kept<T> {
-    thing: T,
+struct UseCounted<T> {
+    inner: T,
     uses: u32,
 }
 
 /// Stores node values until they are consumed.
 pub struct Values {
-    kept: Vec<Option<Kept<Value>>>,
+    kept: Vec<Option<UseCounted<Value>>>,
     /// Uses beyond the first.
-    again: HashMap<NodeId, u32>,
+    extra_uses: HashMap<NodeId, u32>,
 }
 
 /// A value handed to a consumer.
@@ -40,13 +40,13 @@ pub struct Taken {
 impl Values {
     pub fn new(plan: &Plan) -> Self {
         let kept = (0..plan.nodes.len()).map(|_| None).collect();
-        Self { kept, again: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
+        Self { kept, extra_uses: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
     }
 
     /// Stores a value until its last use.
     pub fn keep(&mut self, id: NodeId, value: Value) {
-        let uses = 1 + self.again.get(&id).copied().unwrap_or(0);
-        self.kept[id.0 as usize] = Some(Kept { thing: value, uses });
+        let uses = 1 + self.extra_uses.get(&id).copied().unwrap_or(0);
+        self.kept[id.0 as usize] = Some(UseCounted { inner: value, uses });
     }
 
     /// Whether the node's value is stored.
@@ -56,18 +56,18 @@ impl Values {
 
     /// Consumes one use of a value.
     pub fn take(&mut self, id: NodeId) -> Option<Taken> {
-        let place = &mut self.kept[id.0 as usize];
-        let kept = place.as_mut()?;
+        let entry = &mut self.kept[id.0 as usize];
+        let kept = entry.as_mut()?;
         kept.uses -= 1;
         if kept.uses > 0 {
-            return Some(Taken { value: kept.thing.clone(), last: false });
+            return Some(Taken { value: kept.inner.clone(), last: false });
         }
-        place.take().map(|kept| Taken { value: kept.thing, last: true })
+        entry.take().map(|kept| Taken { value: kept.inner, last: true })
     }
 }
 
 /// Fetched series, indexed by request.
-pub struct Fetched(Vec<Option<Kept<Vec<SelectedSeries>>>>);
+pub struct Fetched(Vec<Option<UseCounted<Vec<SelectedSeries>>>>);
 
 impl Fetched {
     /// `sets` has one entry per request of the plan.
@@ -76,18 +76,18 @@ impl Fetched {
         for request in plan.nodes.iter().filter_map(|node| node.op.request()) {
             uses[request] += 1;
         }
-        Self(sets.into_iter().zip(uses).map(|(thing, uses)| Some(Kept { thing, uses })).collect())
+        Self(sets.into_iter().zip(uses).map(|(inner, uses)| Some(UseCounted { inner, uses })).collect())
     }
 
     /// Returns a request's series to one of its readers, forking them for all but the last.
     pub fn take(&mut self, request: usize) -> Vec<SelectedSeries> {
-        let place = &mut self.0[request];
-        match place {
+        let entry = &mut self.0[request];
+        match entry {
             Some(kept) if kept.uses > 1 => {
                 kept.uses -= 1;
-                kept.thing.iter().map(SelectedSeries::fork).collect()
+                kept.inner.iter().map(SelectedSeries::fork).collect()
             }
-            _ => place.take().map(|kept| kept.thing).unwrap_or_default(),
+            _ => entry.take().map(|kept| kept.inner).unwrap_or_default(),
         }
     }
 }
@@ -99,7 +99,7 @@ pub struct Said {
     next: usize,
     /// Stack of subexpressions being evaluated, each with the annotations raised before it.
     open: Vec<(NodeId, Annotations)>,
-    said: HashMap<NodeId, Annotations>,
+    recorded: HashMap<NodeId, Annotations>,
 }
 
 impl Said {
@@ -114,17 +114,17 @@ impl Said {
     /// Call after evaluating node `at`: stores the annotations of the subexpression that ends there.
     pub fn end(&mut self, at: NodeId, notes: &mut Annotations) {
         let Some((root, before)) = self.open.pop_if(|(root, _)| *root == at) else { return };
-        let said = std::mem::replace(notes, before);
-        if !said.is_empty() {
-            notes.merge(said.clone());
-            self.said.insert(root, said);
+        let recorded = std::mem::replace(notes, before);
+        if !recorded.is_empty() {
+            notes.merge(recorded.clone());
+            self.recorded.insert(root, recorded);
         }
     }
 
     /// Replays the annotations of `root`, shifted from span `from` to span `to`.
     pub fn repeat(&self, root: NodeId, (from, to): (Span, Span), notes: &mut Annotations) {
-        if let Some(said) = self.said.get(&root) {
-            notes.merge(said.moved(i64::from(to.start) - i64::from(from.start)));
+        if let Some(recorded) = self.recorded.get(&root) {
+            notes.merge(recorded.moved(i64::from(to.start) - i64::from(from.start)));
         }
     }
 }
@@ -169,7 +169,7 @@ mod tests {
     const TIMES: Times = Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 });
 
     /// Returns the query's result and the number of storage requests.
-    fn ask(query: &str, count_samples: bool) -> (QueryResult, usize) {
+    fn run_query(query: &str, count_samples: bool) -> (QueryResult, usize) {
         let (ast, source) = (parse(query, ParseOptions::all()).unwrap(), source());
         let engine = Engine::new(EngineOptions { count_samples, ..EngineOptions::default() });
         let result = block_on(engine.query(&source, &ast, TIMES, &CancelToken::default())).unwrap();
@@ -184,9 +184,9 @@ mod tests {
             ("sum(rate(a[5m])) / count(rate(a[5m]))", "sum(rate(a[5m]))", 1, 2),
             ("a + a offset 1m", "a", 2, 2),
         ] {
-            let (result, asked) = ask(query, false);
-            assert_eq!(asked, selects, "{query}");
-            let one = ask(once, false).0.stats;
+            let (result, requests) = run_query(query, false);
+            assert_eq!(requests, selects, "{query}");
+            let one = run_query(once, false).0.stats;
             assert_eq!(result.stats.series_read, one.series_read * selects as u64, "{query}");
             // The offset selector reads slightly fewer samples, because its range starts before the data.
             let reads_done = (result.stats.samples_read as f64 / one.samples_read as f64).round();
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_the_same_as_with_each_part_evaluated_at_its_place() {
+    fn sharing_does_not_change_the_result() {
         for query in [
             "a + a * a - a",
             "(a + b) * (a + b) - (a + b) * (a + b)",
@@ -206,7 +206,7 @@ mod tests {
             "absent(c) + absent(c)",
         ] {
             // Counting samples disables sharing.
-            let (shared, apart) = (ask(query, false).0, ask(query, true).0);
+            let (shared, apart) = (run_query(query, false).0, run_query(query, true).0);
             assert_eq!((&shared.value, &shared.annotations), (&apart.value, &apart.annotations), "{query}");
             let shown = |r: &QueryResult| r.annotations.render(Severity::Info, query, 10);
             assert_eq!(shown(&shared), shown(&apart), "{query}");
@@ -214,22 +214,22 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_of_a_shared_part_stands_at_the_last_of_its_places() {
+    fn a_shared_annotation_points_at_the_last_occurrence() {
         let query = "topk(1, rate(a[5m])) + bottomk(1, rate(a[5m]))";
-        let (result, _) = ask(query, false);
+        let (result, _) = run_query(query, false);
         let infos = result.annotations.render(Severity::Info, query, 10);
         assert_eq!(infos.len(), 1);
         assert!(infos[0].contains("might not be a counter") && infos[0].ends_with("(1:40)"), "{infos:?}");
-        assert_eq!(infos, ask(query, true).0.annotations.render(Severity::Info, query, 10));
+        assert_eq!(infos, run_query(query, true).0.annotations.render(Severity::Info, query, 10));
         let between = "topk(1, rate(a[5m])) + (sum(rate(b[5m])) + topk(1, rate(a[5m])))";
-        let shown = |count| ask(between, count).0.annotations.render(Severity::Info, between, 1);
+        let shown = |count| run_query(between, count).0.annotations.render(Severity::Info, between, 1);
         assert_eq!(shown(false), shown(true));
         assert!(shown(false)[1].starts_with("1 more"));
     }
 
     #[test]
-    fn samples_count_at_each_place_of_a_selector() {
-        let counts = |query| ask(query, true).0.stats.counts.unwrap().queryable.iter().sum::<u64>();
+    fn samples_count_for_each_occurrence_of_a_selector() {
+        let counts = |query| run_query(query, true).0.stats.counts.unwrap().queryable.iter().sum::<u64>();
         assert_eq!(counts("a + a"), 2 * counts("a"));
     }
 }

@@ -24,25 +24,25 @@ pub fn sorted<T>(
     }
     // Two index lists, plus a second vector of the items.
     budget.room(items.len() * (2 * size_of::<u32>() + size_of::<Option<T>>()))?;
-    let by_place = |a: &u32, b: &u32| compare(&items[*a as usize], &items[*b as usize]);
-    let mut places: Vec<u32> = (0..items.len() as u32).collect();
-    for run in places.chunks_mut(RUN) {
+    let by_index = |a: &u32, b: &u32| compare(&items[*a as usize], &items[*b as usize]);
+    let mut indexes: Vec<u32> = (0..items.len() as u32).collect();
+    for run in indexes.chunks_mut(RUN) {
         budget.check()?;
-        run.sort_by(by_place);
+        run.sort_by(by_index);
     }
     let mut width = RUN;
-    let mut merged = Vec::with_capacity(places.len());
-    while width < places.len() {
-        for pair in places.chunks(2 * width) {
+    let mut merged = Vec::with_capacity(indexes.len());
+    while width < indexes.len() {
+        for pair in indexes.chunks(2 * width) {
             let (left, right) = pair.split_at(width.min(pair.len()));
-            merge(left, right, by_place, &mut merged, budget)?;
+            merge(left, right, by_index, &mut merged, budget)?;
         }
-        std::mem::swap(&mut places, &mut merged);
+        std::mem::swap(&mut indexes, &mut merged);
         merged.clear();
         width *= 2;
     }
     let mut items: Vec<Option<T>> = items.into_iter().map(Some).collect();
-    Ok(places.into_iter().filter_map(|place| items[place as usize].take()).collect())
+    Ok(indexes.into_iter().filter_map(|index| items[index as usize].take()).collect())
 }
 
 /// Merges two sorted runs and appends them to `out`.

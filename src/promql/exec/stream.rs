@@ -99,7 +99,7 @@ impl Partitions {
 }
 
 /// Number of series between attempts to borrow helpers.
-const LOOK_AGAIN: usize = 64;
+const HELPER_RETRY_SERIES: usize = 64;
 
 /// A leaf, its input series and the stages that follow it.
 pub struct Pipeline {
@@ -188,7 +188,7 @@ impl Pipeline {
             // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
             if context.budget.counts.is_none()
                 && seen.series >= first
-                && (seen.series - first).is_multiple_of(LOOK_AGAIN)
+                && (seen.series - first).is_multiple_of(HELPER_RETRY_SERIES)
                 && let Some(steps) = self.worker.leaf.steps()
                 && let Some(share) = seen.share(steps, self.series.as_slice(), context)
             {

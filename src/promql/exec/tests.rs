@@ -53,7 +53,7 @@ impl Source for Backwards {
 }
 
 #[test]
-fn the_order_in_which_storage_is_read_does_not_show() {
+fn read_order_does_not_affect_results() {
     let queries = [
         "a_total",
         "last_over_time({job=~'.+'}[1m])",
@@ -64,10 +64,10 @@ fn the_order_in_which_storage_is_read_does_not_show() {
     for query in queries {
         let ast = parse(query, ParseOptions::all()).unwrap();
         for times in [Times::Instant(600_000), Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 })] {
-            let ask = |source: &dyn Source| {
+            let run_query = |source: &dyn Source| {
                 block_on(Engine::default().query(source, &ast, times, &CancelToken::default())).unwrap().value
             };
-            assert_eq!(ask(&Backwards(source())), ask(&source()), "{query} {times:?}");
+            assert_eq!(run_query(&Backwards(source())), run_query(&source()), "{query} {times:?}");
         }
     }
 }
@@ -99,7 +99,7 @@ fn limits_stop_a_query_with_their_own_error() {
 }
 
 #[test]
-fn a_cancelled_query_says_why() {
+fn cancellation_and_timeout_have_distinct_errors() {
     let ast = parse("sum(a_total)", ParseOptions::all()).unwrap();
     let (cancelled, late) = (CancelToken::default(), CancelToken::default());
     cancelled.cancel();
@@ -151,7 +151,7 @@ fn histogram() -> [Point; 2] {
 }
 
 #[test]
-fn a_pair_the_operator_has_no_meaning_for_is_no_match() {
+fn incompatible_sample_types_do_not_count_as_a_match() {
     let series = [("a{x=\"1\"}", float(1.0)), ("a{x=\"2\"}", histogram()), ("b", float(2.0))];
     for query in ["a + on () b", "a + on () group_left () b", "b - on () group_right () a"] {
         let got = over(&series, query, EngineOptions::default());
@@ -160,7 +160,7 @@ fn a_pair_the_operator_has_no_meaning_for_is_no_match() {
 }
 
 #[test]
-fn bad_smoothing_factors_matter_only_to_samples() {
+fn invalid_smoothing_factors_fail_only_if_there_are_samples() {
     let options = EngineOptions::default();
     let of = |name| over(&[("a", float(1.0))], &format!("double_exponential_smoothing({name}[20m], 1, 0.5)"), options);
     assert!(matches!(of("a"), Err(Error::Query(e)) if e.ends_with("0 < sf < 1, got: 1.000000")));
@@ -168,7 +168,7 @@ fn bad_smoothing_factors_matter_only_to_samples() {
 }
 
 #[test]
-fn start_timestamps_that_are_not_used_are_not_there() {
+fn start_timestamp_is_empty_when_disabled() {
     let of = |use_start_timestamps| {
         let options = EngineOptions { use_start_timestamps, ..EngineOptions::default() };
         match over(&[("a", float(1.0))], "start_timestamp(a)", options) {
@@ -180,7 +180,7 @@ fn start_timestamps_that_are_not_used_are_not_there() {
 }
 
 #[test]
-fn of_several_mistakes_the_one_of_the_earliest_step_is_reported() {
+fn the_error_at_the_earliest_step_is_reported() {
     let mut source = MemorySource::new();
     // At 0, two series match one. At 1 min, the "one" side is ambiguous too.
     for (metric, t) in [("a{x=\"1\"}", 0), ("a{x=\"2\"}", 0), ("b{x=\"1\"}", 0), ("b{x=\"2\"}", 60_000)] {
@@ -203,7 +203,7 @@ fn a_parameter_varies_although_the_vector_does_not() {
 }
 
 #[test]
-fn equal_labels_of_a_join_are_no_mistake_of_its_own_where_names_go_last() {
+fn delayed_name_removal_defers_duplicate_label_errors_of_joins() {
     let options = EngineOptions { delayed_name_removal: true, ..EngineOptions::default() };
     let series = [("a{__type__=\"counter\"}", float(1.0)), ("a", float(2.0))];
     let of = |query| over(&series, query, options);
@@ -214,7 +214,7 @@ fn equal_labels_of_a_join_are_no_mistake_of_its_own_where_names_go_last() {
 }
 
 #[test]
-fn sorting_what_is_pinned_needs_no_warning() {
+fn sorting_a_step_invariant_vector_does_not_warn() {
     let times = Times::Range(StepGrid { start: 0, end: 30_000, step: 15_000 });
     let warns = |query| !with(EngineOptions::default(), query, times).unwrap().annotations.is_empty();
     assert!(warns("sort(a_total)"));
@@ -222,7 +222,7 @@ fn sorting_what_is_pinned_needs_no_warning() {
 }
 
 #[test]
-fn info_series_that_nobody_asks_for_do_not_clash() {
+fn unmatched_info_series_do_not_conflict() {
     let clash = [("target_info{job=\"j\",v=\"1\"}", float(1.0)), ("target_info{job=\"j\",v=\"2\"}", float(1.0))];
     let of = |metric| {
         let series = [clash.clone().as_slice(), &[(metric, float(1.0))]].concat();
@@ -234,7 +234,7 @@ fn info_series_that_nobody_asks_for_do_not_clash() {
 }
 
 #[test]
-fn annotations_about_buckets_name_the_metric_only_where_names_go_last() {
+fn bucket_annotations_name_the_metric_only_with_delayed_name_removal() {
     let of = |delayed_name_removal| {
         let options = EngineOptions { delayed_name_removal, ..EngineOptions::default() };
         let result = with(options, "histogram_quantile(0.5, b_total)", Times::Instant(600_000)).unwrap();
@@ -261,7 +261,7 @@ fn floats_within_reach_of_an_anchored_window_mix_with_histograms() {
 
 /// Tracks reserved bytes, and cancels the query on reservation number `cancel_at`.
 #[derive(Default)]
-struct Watch {
+struct CancellingMeter {
     held: AtomicUsize,
     peak: AtomicUsize,
     takes: AtomicUsize,
@@ -269,7 +269,7 @@ struct Watch {
     cancel: CancelToken,
 }
 
-impl Meter for Watch {
+impl Meter for CancellingMeter {
     fn take(&self, bytes: usize) -> Result<(), crate::error::Error> {
         let held = self.held.fetch_add(bytes, Relaxed) + bytes;
         self.peak.fetch_max(held, Relaxed);
@@ -285,7 +285,7 @@ impl Meter for Watch {
 }
 
 /// Queries that allocate heavily when run over 1,000 series.
-const MAKERS: [&str; 16] = [
+const ALLOCATING_QUERIES: [&str; 16] = [
     "m",
     "-m",
     "m * on(n) m",
@@ -304,8 +304,8 @@ const MAKERS: [&str; 16] = [
     "vector(1) * on() group_right m",
 ];
 
-fn watched(source: &MemorySource, query: &str, cancel_at: usize) -> (Result<QueryResult, Error>, Arc<Watch>) {
-    let watch = Arc::new(Watch { cancel_at, ..Watch::default() });
+fn watched(source: &MemorySource, query: &str, cancel_at: usize) -> (Result<QueryResult, Error>, Arc<CancellingMeter>) {
+    let watch = Arc::new(CancellingMeter { cancel_at, ..CancellingMeter::default() });
     let (engine, times) = (Engine::default(), Times::Range(StepGrid { start: 0, end: 450_000, step: 15_000 }));
     let plan = engine.plan(&parse(query, ParseOptions::all()).unwrap(), times).unwrap();
     let fetched = block_on(engine.fetch(source, &plan, &watch.cancel)).unwrap();
@@ -313,7 +313,7 @@ fn watched(source: &MemorySource, query: &str, cancel_at: usize) -> (Result<Quer
 }
 
 #[test]
-fn what_operations_make_is_metered_and_given_back_and_ends_when_cancelled() {
+fn operators_meter_and_release_memory_and_stop_when_cancelled() {
     let mut source = MemorySource::new();
     for n in 0..1000 {
         let labels = Labels::from_pairs([("__name__", "m".to_owned()), ("n", n.to_string())]);
@@ -321,7 +321,7 @@ fn what_operations_make_is_metered_and_given_back_and_ends_when_cancelled() {
             source.append(&labels, step * 15_000, 0, &Point::Float((n * 31 + step) as f64)).unwrap();
         }
     }
-    for query in MAKERS {
+    for query in ALLOCATING_QUERIES {
         let (whole, watch) = watched(&source, query, 0);
         let bytes = whole.unwrap().value.bytes();
         let (peak, takes) = (watch.peak.load(Relaxed), watch.takes.load(Relaxed));
@@ -350,17 +350,17 @@ fn series_of_several_metrics_are_not_all_held_to_see_whether_they_collide() {
     // Their columns take 1,000 x 31 x 8 bytes.
     let limits = Limits { max_bytes: 100_000, ..Limits::default() };
     let engine = Engine::new(EngineOptions { limits, ..EngineOptions::default() });
-    let ask = |query: &str| {
+    let run_query = |query: &str| {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let times = Times::Range(StepGrid { start: 0, end: 450_000, step: 15_000 });
         block_on(engine.query(&source, &ast, times, &CancelToken::default()))
     };
-    assert!(ask("sum(rate({__name__=~'a|b'}[1m]))").is_ok());
-    assert!(matches!(ask("rate({__name__=~'a|b'}[1m])"), Err(Error::TooManyBytes { .. })));
+    assert!(run_query("sum(rate({__name__=~'a|b'}[1m]))").is_ok());
+    assert!(matches!(run_query("rate({__name__=~'a|b'}[1m])"), Err(Error::TooManyBytes { .. })));
 }
 
 #[test]
-fn what_a_step_owes_to_others_is_noticed() {
+fn entangled_steps_are_detected() {
     let grid = StepGrid { start: 0, end: 600_000, step: 60_000 };
     let entangled = |query| with(EngineOptions::default(), query, Times::Range(grid)).unwrap().stats.entangled;
     for query in
@@ -375,22 +375,22 @@ fn what_a_step_owes_to_others_is_noticed() {
 }
 
 #[test]
-fn what_is_there_already_is_aggregated_in_order_of_labels() {
+fn computed_series_are_aggregated_in_label_order() {
     let mut source = MemorySource::new();
     for (a, b, v) in [("1", "z", 1e308), ("2", "y", 1e308), ("3", "x", -1e308), ("4", "w", -1e308)] {
         let labels = Labels::from_pairs([("__name__", "m"), ("a", a), ("b", b)]);
         source.append(&labels, 0, 0, &Point::Float(v)).unwrap();
     }
-    let ask = |query: &str| {
+    let run_query = |query: &str| {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let cancel = CancelToken::default();
-        let answer = block_on(Engine::default().query(&source, &ast, Times::Instant(0), &cancel));
-        let QueryValue::Vector(found) = answer.unwrap().value else { panic!("{query}") };
+        let result = block_on(Engine::default().query(&source, &ast, Times::Instant(0), &cancel));
+        let QueryValue::Vector(found) = result.unwrap().value else { panic!("{query}") };
         let Sample::Float(v) = found[0].sample else { panic!("{query}") };
         v
     };
     // Groups are emitted in order of `a` but labelled by `b`, which sorts the opposite way.
-    assert_eq!(ask("sum(m)"), f64::INFINITY);
-    assert_eq!(ask("sum(sum by (b) (m))"), f64::NEG_INFINITY);
-    assert_eq!(ask("sum(label_replace(m, 'a', '', '', ''))"), f64::NEG_INFINITY);
+    assert_eq!(run_query("sum(m)"), f64::INFINITY);
+    assert_eq!(run_query("sum(sum by (b) (m))"), f64::NEG_INFINITY);
+    assert_eq!(run_query("sum(label_replace(m, 'a', '', '', ''))"), f64::NEG_INFINITY);
 }

@@ -191,7 +191,7 @@ impl Rate {
             }
         };
         found.merge(own);
-        let span = Span { first_t: points.ts[lo], last_t: points.ts[hi - 1], gaps: n - 1 };
+        let span = SampledInterval { first_t: points.ts[lo], last_t: points.ts[hi - 1], gaps: n - 1 };
         let start = from_start.then_some(start);
         let factor = self.factor(span, start, window, (first.count, difference.count()));
         difference.map(|v| v * factor);
@@ -213,10 +213,10 @@ impl Rate {
         found.add_if(self.counter && gauges.contains(&true), Finding::NotCounter);
         // If the second sample is a reset, the first is treated as zero and its layout is ignored.
         let second = &points.hs[lo + 1];
-        let anew = self.counter && counter.within(lo, lo + 2).next().is_some();
-        let nothing =
+        let second_is_reset = self.counter && counter.within(lo, lo + 2).next().is_some();
+        let empty =
             Histogram { schema: second.schema, custom_values: second.custom_values.clone(), ..Histogram::default() };
-        let base = if anew { &nothing } else { &**first };
+        let base = if second_is_reset { &empty } else { &**first };
         let mut out = Accumulator::of(last);
         if last.is_custom() != base.is_custom() {
             return Err(Mixed::AtEdges);
@@ -246,7 +246,7 @@ impl Rate {
 
     /// The extrapolation factor for the difference, from the part of the window that the series is assumed to cover.
     /// `counts` are the observation counts of the first sample and of the difference.
-    fn factor(self, span: Span, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
+    fn factor(self, span: SampledInterval, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let mut to_start = seconds(span.first_t - window.start);
         let mut to_end = seconds(window.end - span.last_t);
@@ -283,7 +283,7 @@ pub enum Mixed {
 
 /// A window's first and last sample times in milliseconds, and the number of intervals between them.
 #[derive(Clone, Copy)]
-struct Span {
+struct SampledInterval {
     first_t: i64,
     last_t: i64,
     gaps: usize,
@@ -388,9 +388,9 @@ impl Transitions {
     /// Counts transitions between adjacent samples that both lie in `(start, end]`.
     pub fn count(&self, start: i64, end: i64) -> f64 {
         let first = self.ts.partition_point(|t| *t <= start);
-        let behind = self.ts.partition_point(|t| *t <= end);
+        let past_end = self.ts.partition_point(|t| *t <= end);
         let upto = |i: usize| self.at.partition_point(|at| (*at as usize) < i);
-        upto(behind).saturating_sub(upto(first + 1)) as f64
+        upto(past_end).saturating_sub(upto(first + 1)) as f64
     }
 
     /// Like [`Transitions::count`], but includes the newest sample in `(before, start]`. Returns `None` if there is no

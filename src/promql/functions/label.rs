@@ -18,24 +18,24 @@ use crate::model::regexp::{Replacer, SyntaxError, Template, check_length};
 pub const MOST_BYTES: usize = 1 << 20;
 
 /// LRU cache of compiled regexes. Rules reuse a few patterns, and compiling one takes longer than most evaluations.
-static RECENT: Mutex<VecDeque<(Box<str>, Arc<Replacer>)>> = Mutex::new(VecDeque::new());
+static REGEX_CACHE: Mutex<VecDeque<(Box<str>, Arc<Replacer>)>> = Mutex::new(VecDeque::new());
 
 /// Maximum number of cached patterns, and maximum compiled size of each in bytes.
-const KEPT: (usize, usize) = (32, 64 << 10);
+const REGEX_CACHE_LIMITS: (usize, usize) = (32, 64 << 10);
 
 /// Returns a compiled pattern, from the cache if possible.
 fn compiled(pattern: &str) -> Result<Arc<Replacer>, SyntaxError> {
-    let mut recent = RECENT.lock();
-    let known = recent.iter().position(|(known, _)| **known == *pattern);
-    if let Some((text, compiled)) = known.and_then(|at| recent.remove(at)) {
+    let mut recent = REGEX_CACHE.lock();
+    let cached = recent.iter().position(|(cached, _)| **cached == *pattern);
+    if let Some((text, compiled)) = cached.and_then(|at| recent.remove(at)) {
         recent.push_front((text, Arc::clone(&compiled)));
         return Ok(compiled);
     }
     drop(recent);
     let compiled = Arc::new(Replacer::new(pattern)?);
-    if pattern.len() + compiled.heap_bytes() <= KEPT.1 {
-        let mut recent = RECENT.lock();
-        recent.truncate(KEPT.0 - 1);
+    if pattern.len() + compiled.heap_bytes() <= REGEX_CACHE_LIMITS.1 {
+        let mut recent = REGEX_CACHE.lock();
+        recent.truncate(REGEX_CACHE_LIMITS.0 - 1);
         recent.push_front((pattern.into(), Arc::clone(&compiled)));
     }
     Ok(compiled)
@@ -151,9 +151,9 @@ mod tests {
         let replaced = |text: &str| Replace::new("a", text, "a", ".*").unwrap().apply(&longest);
         assert_eq!(join(&longest, "a", "", &twice).unwrap().get("a").len(), MOST_BYTES);
         assert_eq!(replaced("$0$0").unwrap().unwrap().get("a").len(), MOST_BYTES);
-        let said = "label value of 1048577 bytes in";
-        assert!(join(&longest, "a", "-", &twice).unwrap_err().starts_with(said));
-        assert!(replaced("$0-$0").unwrap_err().starts_with(said));
+        let prefix = "label value of 1048577 bytes in";
+        assert!(join(&longest, "a", "-", &twice).unwrap_err().starts_with(prefix));
+        assert!(replaced("$0-$0").unwrap_err().starts_with(prefix));
     }
 
     #[test]

@@ -49,26 +49,26 @@ pub fn unary(name: FunctionName) -> Option<fn(f64) -> f64> {
 }
 
 /// Above this, Go's `Sinh` and `Cosh` compute `exp(x) / 2`, so they overflow when `exp` does, as in `cosh(710)`.
-const ONLY_GROWING: f64 = 21.0;
+const EXP_THRESHOLD: f64 = 21.0;
 /// Above this, Go's `Asinh` and `Acosh` compute `ln(x) + ln(2)`. Rust's versions overflow when `2 * x` does.
-const LARGE: f64 = (1u64 << 28) as f64;
+const LOG_THRESHOLD: f64 = (1u64 << 28) as f64;
 
 fn sinh(v: f64) -> f64 {
-    if v.abs() > ONLY_GROWING { (v.abs().exp() * 0.5).copysign(v) } else { v.sinh() }
+    if v.abs() > EXP_THRESHOLD { (v.abs().exp() * 0.5).copysign(v) } else { v.sinh() }
 }
 
 fn cosh(v: f64) -> f64 {
-    if v.abs() > ONLY_GROWING { v.abs().exp() * 0.5 } else { v.cosh() }
+    if v.abs() > EXP_THRESHOLD { v.abs().exp() * 0.5 } else { v.cosh() }
 }
 
 /// `f64::asinh` loses all precision for large negative arguments.
 fn asinh(v: f64) -> f64 {
     let size = v.abs();
-    if size > LARGE { size.ln() + LN_2 } else { size.asinh() }.copysign(v)
+    if size > LOG_THRESHOLD { size.ln() + LN_2 } else { size.asinh() }.copysign(v)
 }
 
 fn acosh(v: f64) -> f64 {
-    if v > LARGE { v.ln() + LN_2 } else { v.acosh() }
+    if v > LOG_THRESHOLD { v.ln() + LN_2 } else { v.acosh() }
 }
 
 /// `round(v, to)`: ties go up; the inverse of `to` is used because it rounds better.
@@ -154,7 +154,7 @@ mod tests {
 
     /// Expected values follow Go's `math` (sinh.go, asinh.go, acosh.go).
     #[test]
-    fn hyperbolic_functions_end_where_those_of_go_do() {
+    fn hyperbolic_functions_overflow_as_in_go() {
         assert_eq!(
             [cosh(710.0), cosh(-710.0), sinh(710.0), sinh(-710.0)],
             [1.0, 1.0, 1.0, -1.0].map(|s| s * f64::INFINITY)

@@ -89,7 +89,7 @@ pub struct Extrapolated {
     /// Seconds to divide by; 0 for none.
     per: f64,
     resets: Resets,
-    shape: Shape,
+    timing: SampleTiming,
     extrapolation: Extrapolation,
 }
 
@@ -99,7 +99,7 @@ impl Extrapolated {
             counter,
             per,
             resets: Resets::default(),
-            shape: Shape::default(),
+            timing: SampleTiming::default(),
             extrapolation: Extrapolation::default(),
         }
     }
@@ -149,9 +149,10 @@ impl Kernel for Extrapolated {
         let last_t = points.ts[hi - 1];
         let to_start = if from_start { 0 } else { first_t - window.start };
         let between = last_t - points.ts[lo];
-        let shape = Shape { to_start, between, covered: last_t - first_t, to_end: window.end - last_t, gaps: n - 1 };
-        if shape != self.shape {
-            (self.shape, self.extrapolation) = (shape, Extrapolation::of(shape, self.per));
+        let timing =
+            SampleTiming { to_start, between, covered: last_t - first_t, to_end: window.end - last_t, gaps: n - 1 };
+        if timing != self.timing {
+            (self.timing, self.extrapolation) = (timing, Extrapolation::of(timing, self.per));
         }
         let zero_first = if self.counter && !from_start { first } else { f64::NAN };
         result * self.extrapolation.factor(result, zero_first, self.per)
@@ -160,7 +161,7 @@ impl Kernel for Extrapolated {
 
 /// Sample timing within a window, in milliseconds. With regular scrapes it is the same at every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Shape {
+struct SampleTiming {
     to_start: i64,
     /// From the first sample to the last.
     between: i64,
@@ -181,12 +182,12 @@ struct Extrapolation {
 }
 
 impl Extrapolation {
-    fn of(shape: Shape, per: f64) -> Self {
-        let mut to_start = shape.to_start as f64 / 1000.0;
-        let mut to_end = shape.to_end as f64 / 1000.0;
-        let sampled = shape.covered as f64 / 1000.0;
+    fn of(timing: SampleTiming, per: f64) -> Self {
+        let mut to_start = timing.to_start as f64 / 1000.0;
+        let mut to_end = timing.to_end as f64 / 1000.0;
+        let sampled = timing.covered as f64 / 1000.0;
         // A start timestamp is not a scrape, so it is excluded from the average. A single sample is not extrapolated.
-        let average = shape.between as f64 / 1000.0 / shape.gaps.max(1) as f64;
+        let average = timing.between as f64 / 1000.0 / timing.gaps.max(1) as f64;
         // Extrapolate to an edge within the threshold. Otherwise assume the series starts or ends half an interval
         // away.
         let threshold = average * 1.1;
@@ -393,20 +394,20 @@ mod tests {
     }
 
     #[test]
-    fn one_sample_is_no_rate() {
+    fn a_single_sample_yields_no_rate() {
         assert!(is_absent(one(Extrapolated::rate(60_000), &[(0, 1.0)], 0, 60_000)));
         assert!(is_absent(one(Instant { rate: true }, &[(0, 1.0)], 0, 60_000)));
     }
 
     #[test]
-    fn losses_of_an_anchored_window_are_added_up_before_they_are_added() {
+    fn anchored_reset_corrections_are_summed_separately() {
         let kernel = Extended { counter: true, per: 60.0, smoothed: false };
         let points = [(0, 5.0), (15_000, -0.1), (30_000, -0.2)];
         assert_eq!(one(kernel, &points, 30_000, 60_000), (-0.2 - 5.0 + (5.0 + -0.1)) / 60.0);
     }
 
     #[test]
-    fn a_start_tells_a_reset_unless_it_is_nonsense() {
+    fn only_a_valid_start_timestamp_indicates_a_reset() {
         assert!(is_start_reset(0, 10, 11, 20));
         assert!(is_start_reset(5, 10, 10, 20), "delta: begins where the previous one ended");
         for (previous, start) in [(0, 10), (10, 10), (15, 10), (5, 9), (5, 20), (5, 25), (5, 0)] {

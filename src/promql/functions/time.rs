@@ -105,7 +105,7 @@ mod tests {
     /// Go on amd64 converts all these values to `i64::MIN` (`CVTTSD2SQ`), which its calendar wraps to second 2^63:
     /// Sunday, December 4 of the year 292277026596, 15:30:08.
     #[test]
-    fn what_is_no_time_has_the_date_that_go_gives_it() {
+    fn out_of_range_times_yield_the_same_date_as_go() {
         for t in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1e300, i64::MAX as f64, i64::MIN as f64] {
             assert_eq!(all(t), [292_277_026_596., 12., 4., 0., 339., 15., 30., 31.], "{t}");
         }

@@ -113,8 +113,9 @@ impl<C: Cell> Accumulator<C> {
     }
 
     /// Widens both zero buckets to a common threshold; returns the widened zero bucket of `h`.
-    fn reconcile_zero(&mut self, h: &Histogram) -> Zero<C> {
-        let mut other = Zero { threshold: h.zero_threshold, cell: C::of(h.zero_count), positive: 0, negative: 0 };
+    fn reconcile_zero(&mut self, h: &Histogram) -> WidenedZeroBucket<C> {
+        let mut other =
+            WidenedZeroBucket { threshold: h.zero_threshold, cell: C::of(h.zero_count), positive: 0, negative: 0 };
         loop {
             if self.zero_threshold > other.threshold {
                 other = zero_of(h, self.zero_threshold);
@@ -192,7 +193,7 @@ fn to_common(at: i32, bounds: &[f64], common: &[f64]) -> i32 {
 }
 
 /// A widened zero bucket.
-pub(super) struct Zero<C> {
+pub(super) struct WidenedZeroBucket<C> {
     pub threshold: f64,
     /// Count of observations.
     pub cell: C,
@@ -204,7 +205,7 @@ pub(super) struct Zero<C> {
 
 /// The zero bucket of `h` widened to `threshold`, which must be at least its current one. If `threshold` falls inside a
 /// populated bucket, it extends to the end of that bucket.
-pub(super) fn zero_of<C: Cell>(h: &Histogram, threshold: f64) -> Zero<C> {
+pub(super) fn zero_of<C: Cell>(h: &Histogram, threshold: f64) -> WidenedZeroBucket<C> {
     let cells = |spans, counts| indexed(spans, counts).map(|(at, c)| (at, C::of(c)));
     let positive = || cells(&h.positive_spans, &h.positive);
     widened(C::of(h.zero_count), threshold, h.schema, positive, || cells(&h.negative_spans, &h.negative))
@@ -216,30 +217,30 @@ fn widened<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
     schema: i32,
     positive: impl Fn() -> P,
     negative: impl Fn() -> N,
-) -> Zero<C> {
+) -> WidenedZeroBucket<C> {
     let mut wide = threshold;
     loop {
         let mut cell = zero;
-        let positive = swallow(positive(), schema, &mut wide, &mut cell);
+        let positive = merge_into_zero(positive(), schema, &mut wide, &mut cell);
         let before = wide;
-        let negative = swallow(negative(), schema, &mut wide, &mut cell);
+        let negative = merge_into_zero(negative(), schema, &mut wide, &mut cell);
         // If the negative side widened the threshold, more positive buckets may fall within it.
         if wide <= before || before.is_nan() {
-            return Zero { threshold: wide, cell, positive, negative };
+            return WidenedZeroBucket { threshold: wide, cell, positive, negative };
         }
     }
 }
 
 /// Merges buckets that start below `wide` into the zero bucket and returns their number. A populated bucket that
 /// straddles `wide` raises it.
-fn swallow<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, wide: &mut f64, zero: &mut C) -> usize {
-    let mut swallowed = 0;
+fn merge_into_zero<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, wide: &mut f64, zero: &mut C) -> usize {
+    let mut merged = 0;
     for (at, cell) in side {
         if exponential_bound(at.saturating_sub(1), schema) >= *wide {
             break;
         }
         zero.absorb(cell, 1.0);
-        swallowed += 1;
+        merged += 1;
         let upper = exponential_bound(at, schema);
         if upper > *wide {
             if cell.raw() != 0.0 {
@@ -248,5 +249,5 @@ fn swallow<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, wide: &mu
             break;
         }
     }
-    swallowed
+    merged
 }

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn meets_at_the_lower_resolution() {
+    fn combines_at_the_lower_resolution() {
         let sum = add(&of(1, 1, &[1.0, 2.0, 3.0, 4.0]), &of(0, 1, &[10.0, 20.0])).unwrap().histogram;
         assert_eq!((sum.schema, sum.positive), (0, vec![13.0, 27.0]));
         let none = sub(&of(0, 1, &[1.0]), &of(0, 1, &[1.0])).unwrap().histogram;
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn meets_at_the_wider_zero_bucket() {
+    fn combines_at_the_wider_zero_bucket() {
         // (0.5, 1] straddles 0.6, so the zero bucket widens to 1 and absorbs it and its negative counterpart.
         let mut narrow = of(0, 0, &[1.0, 2.0]);
         (narrow.negative_spans, narrow.negative) = (narrow.positive_spans.clone(), vec![4.0, 8.0]);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn meets_at_the_bounds_both_have() {
+    fn combines_at_the_common_bounds() {
         let combined = sub(&custom(&[1.0, 2.0, 4.0], &[1.0, 2.0, 3.0, 4.0]), &custom(&[2.0, 3.0], &[1.0, 1.0, 1.0]));
         let Combined { histogram, bounds_reconciled, .. } = combined.unwrap();
         assert!(bounds_reconciled);

@@ -12,7 +12,7 @@ use crate::model::Histogram;
 pub struct Mean {
     /// The sum, or the mean once the sum would overflow.
     total: Accumulator<Compensated>,
-    taken: f64,
+    count: f64,
     incremental: bool,
     /// Upper bound on the absolute values in `total`.
     magnitude: f64,
@@ -21,11 +21,11 @@ pub struct Mean {
 impl Mean {
     /// The mean of one histogram.
     pub fn of(h: &Histogram) -> Self {
-        Self { total: Accumulator::of(h), taken: 1.0, incremental: false, magnitude: magnitude(h) }
+        Self { total: Accumulator::of(h), count: 1.0, incremental: false, magnitude: magnitude(h) }
     }
 
     pub fn push(&mut self, h: &Histogram) -> Result<Added, IncompatibleSchemas> {
-        self.taken += 1.0;
+        self.count += 1.0;
         if !self.incremental {
             self.magnitude += magnitude(h);
             if self.magnitude.is_finite() {
@@ -39,18 +39,18 @@ impl Mean {
                 return Ok(added);
             }
             self.incremental = true;
-            let before = self.taken - 1.0;
+            let before = self.count - 1.0;
             self.total.map(|v| v / before);
         }
-        let weight = (self.taken - 1.0) / self.taken;
+        let weight = (self.count - 1.0) / self.count;
         self.total.map(|v| v * weight);
-        self.total.add(&divided(h, self.taken), 1.0)
+        self.total.add(&divided(h, self.count), 1.0)
     }
 
     pub fn finish(mut self) -> Histogram {
         if !self.incremental {
-            let taken = self.taken;
-            self.total.map(|v| v / taken);
+            let count = self.count;
+            self.total.map(|v| v / count);
         }
         self.total.finish()
     }

@@ -21,35 +21,35 @@ pub enum NanObservations {
 
 /// Identifies a bucket by sign and index.
 #[derive(Debug, Clone, Copy)]
-enum Place {
+enum BucketIndex {
     Negative(i32),
     Zero,
     Positive(i32),
 }
 
 /// Bucket indexes and counts, by ascending bound.
-fn ascending(h: &Histogram) -> impl Iterator<Item = (Place, f64)> {
-    let zero = (h.zero_count > 0.0).then_some((Place::Zero, h.zero_count));
-    let negative = reversed(&h.negative_spans, &h.negative).map(|(i, c)| (Place::Negative(i), c));
-    negative.chain(zero).chain(indexed(&h.positive_spans, &h.positive).map(|(i, c)| (Place::Positive(i), c)))
+fn ascending(h: &Histogram) -> impl Iterator<Item = (BucketIndex, f64)> {
+    let zero = (h.zero_count > 0.0).then_some((BucketIndex::Zero, h.zero_count));
+    let negative = reversed(&h.negative_spans, &h.negative).map(|(i, c)| (BucketIndex::Negative(i), c));
+    negative.chain(zero).chain(indexed(&h.positive_spans, &h.positive).map(|(i, c)| (BucketIndex::Positive(i), c)))
 }
 
 /// Bucket indexes and counts, by descending bound.
-fn descending(h: &Histogram) -> impl Iterator<Item = (Place, f64)> {
-    let zero = (h.zero_count > 0.0).then_some((Place::Zero, h.zero_count));
-    let positive = reversed(&h.positive_spans, &h.positive).map(|(i, c)| (Place::Positive(i), c));
-    positive.chain(zero).chain(indexed(&h.negative_spans, &h.negative).map(|(i, c)| (Place::Negative(i), c)))
+fn descending(h: &Histogram) -> impl Iterator<Item = (BucketIndex, f64)> {
+    let zero = (h.zero_count > 0.0).then_some((BucketIndex::Zero, h.zero_count));
+    let positive = reversed(&h.positive_spans, &h.positive).map(|(i, c)| (BucketIndex::Positive(i), c));
+    positive.chain(zero).chain(indexed(&h.negative_spans, &h.negative).map(|(i, c)| (BucketIndex::Negative(i), c)))
 }
 
 /// The bucket at an index, clipped where it overlaps the zero bucket.
-fn bucket(h: &Histogram, place: Place, count: f64) -> Bucket {
-    match place {
-        Place::Zero => zero(h),
-        Place::Negative(i) => {
+fn bucket(h: &Histogram, index: BucketIndex, count: f64) -> Bucket {
+    match index {
+        BucketIndex::Zero => zero(h),
+        BucketIndex::Negative(i) => {
             let b = negative(h, i, count);
             if b.upper < 0.0 && b.upper > -h.zero_threshold { Bucket { upper: -h.zero_threshold, ..b } } else { b }
         }
-        Place::Positive(i) => {
+        BucketIndex::Positive(i) => {
             let b = positive(h, i, count);
             if b.lower > 0.0 && b.lower < h.zero_threshold { Bucket { lower: h.zero_threshold, ..b } } else { b }
         }
@@ -67,10 +67,10 @@ fn one_sided(h: &Histogram, b: &mut Bucket) {
 
 /// Advances to the bucket where the cumulative count reaches `rank`, or to the last one. Returns that bucket's index
 /// and count, and the cumulative count.
-fn locate(walk: &mut impl Iterator<Item = (Place, f64)>, rank: f64) -> (Option<(Place, f64)>, f64) {
+fn locate(walk: &mut impl Iterator<Item = (BucketIndex, f64)>, rank: f64) -> (Option<(BucketIndex, f64)>, f64) {
     let (mut last, mut count) = (None, 0.0);
-    for (place, in_bucket) in walk {
-        last = Some((place, in_bucket));
+    for (index, in_bucket) in walk {
+        last = Some((index, in_bucket));
         if in_bucket == 0.0 {
             continue;
         }
@@ -108,7 +108,7 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
         locate(&mut descending(h), rank)
     };
     let nothing = Bucket { lower: 0.0, upper: 0.0, lower_inclusive: false, upper_inclusive: false, count: 0.0 };
-    let mut b = found.map_or(nothing, |(place, count)| bucket(h, place, count));
+    let mut b = found.map_or(nothing, |(index, count)| bucket(h, index, count));
     if h.is_custom() {
         if b.lower == f64::NEG_INFINITY {
             if b.upper <= 0.0 {
@@ -143,7 +143,7 @@ fn interpolate(h: &Histogram, b: &Bucket, share: f64) -> f64 {
 }
 
 /// The fraction of a bucket's observations below `v`, interpolated logarithmically. `v` must be in the bucket.
-pub(super) fn share_below(b: &Bucket, v: f64) -> f64 {
+pub(super) fn fraction_below(b: &Bucket, v: f64) -> f64 {
     let (log_lower, log_upper, log_v) = (b.lower.abs().log2(), b.upper.abs().log2(), v.abs().log2());
     if v > 0.0 {
         (log_v - log_lower) / (log_upper - log_lower)
@@ -163,9 +163,9 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
     let (mut rank, mut lower_rank, mut upper_rank) = (0.0, None, None);
     let mut walk = ascending(h);
     let mut count = 0.0;
-    for (place, in_bucket) in walk.by_ref() {
+    for (index, in_bucket) in walk.by_ref() {
         count += in_bucket;
-        let mut b = bucket(h, place, in_bucket);
+        let mut b = bucket(h, index, in_bucket);
         let around_zero = b.lower <= 0.0 && b.upper >= 0.0;
         if around_zero {
             one_sided(h, &mut b);
@@ -178,7 +178,7 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
                 *slot = Some(rank);
             } else if b.upper > edge {
                 *slot = Some(if !h.is_custom() && !around_zero {
-                    rank + b.count * share_below(&b, edge)
+                    rank + b.count * fraction_below(&b, edge)
                 } else if b.lower == f64::NEG_INFINITY {
                     // An infinite bucket cannot be interpolated, so the lowest bucket counts in full.
                     b.count
@@ -207,8 +207,8 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
 pub fn variance(h: &Histogram) -> f64 {
     let mean = h.sum / h.count;
     let (mut sum, mut c) = (0.0, 0.0);
-    for (place, count) in ascending(h).filter(|(_, count)| *count != 0.0) {
-        let b = bucket(h, place, count);
+    for (index, count) in ascending(h).filter(|(_, count)| *count != 0.0) {
+        let b = bucket(h, index, count);
         let middle = if h.is_custom() {
             (b.upper + b.lower) / 2.0
         } else if b.lower <= 0.0 && b.upper >= 0.0 {
@@ -243,8 +243,8 @@ mod tests {
     fn nan_observations_are_the_highest() {
         let h = Histogram { sum: f64::NAN, count: 15.0, ..of(0, 0, &[12.0]) };
         assert_eq!(quantile(0.8, &h), (1.0, Some(NanObservations::Skew)));
-        let (v, why) = quantile(0.81, &h);
-        assert!(v.is_nan() && why == Some(NanObservations::Result));
+        let (v, nan_effect) = quantile(0.81, &h);
+        assert!(v.is_nan() && nan_effect == Some(NanObservations::Result));
         assert_eq!(fraction(f64::NEG_INFINITY, f64::INFINITY, &h), (0.8, true));
     }
 
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_known_is_no_panic() {
+    fn histograms_without_buckets_do_not_panic() {
         assert!(variance(&Histogram::default()).is_nan());
         assert!(quantile(0.5, &Histogram { count: 1.0, ..Histogram::default() }).0 == 0.0);
         assert_eq!(fraction(0.0, 1.0, &Histogram { count: 1.0, ..Histogram::default() }), (0.0, false));

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* nothing is allocated unless custom bounds differ.
 
-use super::accumulator::{Zero, zero_of};
+use super::accumulator::{WidenedZeroBucket, zero_of};
 use super::side::{Coarser, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
@@ -30,7 +30,7 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
             || side_shrank((&h.positive_spans, &h.positive), (&before.positive_spans, &before.positive))
             || side_shrank((&h.negative_spans, &h.negative), (&before.negative_spans, &before.negative));
     }
-    let zero: Zero<f64> = zero_of(before, h.zero_threshold);
+    let zero: WidenedZeroBucket<f64> = zero_of(before, h.zero_threshold);
     if zero.threshold != h.zero_threshold || h.zero_count < zero.cell {
         return true;
     }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_zero_bucket_takes_in_what_was_there() {
+    fn a_wider_zero_bucket_must_include_the_absorbed_counts() {
         let before = Histogram { zero_threshold: 0.25, zero_count: 1.0, ..of(0, 0, &[2.0, 3.0]) };
         let wide = |zero_count| Histogram { zero_threshold: 1.0, zero_count, count: 9.0, ..of(0, 1, &[3.0]) };
         assert!(!detect_reset(&wide(3.0), &before));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bounds_are_compared_where_they_meet() {
+    fn different_custom_bounds_are_compared_on_their_intersection() {
         let before = custom(&[2.0, 4.0], &[1.0, 2.0, 3.0]);
         assert!(!detect_reset(&custom(&[1.0, 2.0, 4.0], &[0.0, 1.0, 2.0, 3.0]), &before));
         assert!(detect_reset(&custom(&[1.0, 2.0, 4.0], &[0.0, 0.0, 3.0, 9.0]), &before));

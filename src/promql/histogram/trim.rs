@@ -4,7 +4,7 @@
 //! interpolated as in `histogram_fraction`. If anything was removed, count and sum are re-estimated from the buckets.
 
 use super::arithmetic::compacted;
-use super::quantile::share_below;
+use super::quantile::fraction_below;
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, indexed, negative, positive, zero};
 
@@ -19,15 +19,15 @@ pub enum Keep {
 
 /// Running totals of the retained observations.
 #[derive(Default)]
-struct Left {
+struct RetainedTotals {
     count: f64,
     sum: f64,
     changed: bool,
 }
 
-impl Left {
+impl RetainedTotals {
     /// Records a bucket's retained count and the midpoint of those observations.
-    fn take(&mut self, slot: &mut f64, (kept, middle): (f64, f64)) {
+    fn record(&mut self, slot: &mut f64, (kept, middle): (f64, f64)) {
         self.count += kept;
         self.sum += middle * kept;
         self.changed |= *slot != kept;
@@ -37,7 +37,7 @@ impl Left {
 
 /// The histogram with the observations on one side of `at`.
 pub fn trimmed(h: &Histogram, at: f64, keep: Keep) -> Histogram {
-    let (mut out, mut left) = (h.clone(), Left::default());
+    let (mut out, mut retained) = (h.clone(), RetainedTotals::default());
     let kept = |b: &Bucket, geometric: f64| {
         let whole = if keep == Keep::Below { b.upper <= at } else { b.lower >= at };
         let split = if keep == Keep::Below { b.lower < at } else { b.upper > at };
@@ -52,25 +52,25 @@ pub fn trimmed(h: &Histogram, at: f64, keep: Keep) -> Histogram {
         indexed(&h.positive_spans, &h.positive).zip(&mut out.positive).filter(|((_, c), _)| *c != 0.0)
     {
         match kept(&positive(h, i, count), sign) {
-            Some(kept) => left.take(slot, kept),
-            None => left.take(slot, (0.0, 0.0)),
+            Some(kept) => retained.record(slot, kept),
+            None => retained.record(slot, (0.0, 0.0)),
         }
     }
     for ((i, count), slot) in
         indexed(&h.negative_spans, &h.negative).zip(&mut out.negative).filter(|((_, c), _)| *c != 0.0)
     {
         match kept(&negative(h, i, count), -sign) {
-            Some(kept) => left.take(slot, kept),
-            None => left.take(slot, (0.0, 0.0)),
+            Some(kept) => retained.record(slot, kept),
+            None => retained.record(slot, (0.0, 0.0)),
         }
     }
     if h.zero_count > 0.0 {
-        left.take(&mut out.zero_count, zero_bucket(h, at, keep));
+        retained.record(&mut out.zero_count, zero_bucket(h, at, keep));
     }
-    if !left.changed {
+    if !retained.changed {
         return out;
     }
-    (out.integer, out.count, out.sum) = (false, left.count, left.sum);
+    (out.integer, out.count, out.sum) = (false, retained.count, retained.sum);
     compacted(out)
 }
 
@@ -86,7 +86,7 @@ fn divide(b: &Bucket, at: f64, keep: Keep, geometric: f64) -> (f64, f64) {
     } else if geometric == 0.0 {
         b.count * ((at - b.lower) / (b.upper - b.lower))
     } else {
-        b.count * share_below(b, at)
+        b.count * fraction_below(b, at)
     };
     match keep {
         Keep::Below => (below, middle(b.lower, at, geometric)),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_no_side_is_on_the_other() {
+    fn both_sides_add_up_to_the_original_count() {
         let h = Histogram { zero_count: 2.0, zero_threshold: 0.5, count: 12.0, ..of(0, 1, &[3.0, 4.0, 3.0]) };
         for at in [-1.0, 0.0, 0.25, 0.5, 1.0, 1.7, 2.0, 5.0, 8.0, 9.0] {
             let (below, above) = (trimmed(&h, at, Keep::Below), trimmed(&h, at, Keep::Above));

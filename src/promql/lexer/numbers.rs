@@ -4,13 +4,13 @@
 //!
 //! *Not here:* values (`promql::literal`).
 
-use super::{Lexed, Lexer, is_alphanumeric};
+use super::{LexResult, Lexer, is_alphanumeric};
 use crate::model::labels::Quoted;
 use crate::promql::token::Kind;
 
 impl Lexer<'_> {
     /// Scans a number or duration whose first character has been consumed.
-    pub(super) fn number_or_duration(&mut self) -> Lexed {
+    pub(super) fn number_or_duration(&mut self) -> LexResult {
         self.pos = self.start;
         self.before_duration = false;
         self.got_duration = true;
@@ -21,7 +21,7 @@ impl Lexer<'_> {
             return Ok(Kind::Duration);
         }
         let text = &self.text[self.start..self.pos];
-        Err(self.mistake(format!("bad number or duration syntax: {}", Quoted(text))))
+        Err(self.error(format!("bad number or duration syntax: {}", Quoted(text))))
     }
 
     /// `[.]digits` followed by digits, dots, underscores and an exponent, in the order the language allows.

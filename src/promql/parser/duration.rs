@@ -5,9 +5,9 @@
 //!
 //! *Not here:* values (`promql::duration`).
 
-use super::{Context, DURATION_LIMIT, Parser};
+use super::{DURATION_LIMIT, Parser, SyntaxContext};
 use crate::promql::ast::{DurationExpr, DurationOp, Expr, ExprId};
-use crate::promql::error::Mistake;
+use crate::promql::error::RawParseError;
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 use crate::promql::token::{Keyword, Kind};
@@ -15,7 +15,7 @@ use crate::promql::token::{Keyword, Kind};
 /// The longest duration that fits in `i64` nanoseconds.
 const MAX_SECONDS: f64 = 9_223_372_036.854_775;
 /// Precedence of a unary sign, equal to that of `*`.
-const SIGN: u8 = 2;
+const SIGN_PRECEDENCE: u8 = 2;
 
 fn operator(kind: Kind) -> Option<(DurationOp, u8)> {
     let Kind::Op(op) = kind else { return None };
@@ -32,13 +32,13 @@ fn operator(kind: Kind) -> Option<(DurationOp, u8)> {
 
 impl Parser<'_> {
     /// Parses a duration expression in brackets.
-    pub(super) fn duration(&mut self, context: Context) -> Result<ExprId, Mistake> {
+    pub(super) fn duration(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         self.duration_budget = DURATION_LIMIT;
         self.duration_operation(1, context)
     }
 
     /// Parses the duration after `offset`. Arithmetic is only parsed if it starts with an unsigned parenthesis.
-    pub(super) fn duration_of_offset(&mut self, context: Context) -> Result<ExprId, Mistake> {
+    pub(super) fn duration_of_offset(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         self.duration_budget = DURATION_LIMIT;
         let sign = self.sign()?;
         let parenthesised = self.peek()?.kind == Kind::LeftParen;
@@ -56,11 +56,11 @@ impl Parser<'_> {
         }
     }
 
-    fn duration_operation(&mut self, min_precedence: u8, context: Context) -> Result<ExprId, Mistake> {
+    fn duration_operation(&mut self, min_precedence: u8, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let mut lhs = match self.sign()? {
             Some((negative, span)) => {
                 self.spend(span)?;
-                let operand = self.duration_operation(SIGN + 1, context)?;
+                let operand = self.duration_operation(SIGN_PRECEDENCE + 1, context)?;
                 self.signed_duration(negative, span, operand)?
             }
             None => self.duration_primary(context)?,
@@ -75,8 +75,8 @@ impl Parser<'_> {
             let rhs = self.duration_operation(precedence + u8::from(!right_associative), context)?;
             if matches!(self.ast.expr(rhs), Expr::Number { value: 0., .. }) {
                 match op {
-                    DurationOp::Div => return Err(Mistake::new(token.span, "division by zero")),
-                    DurationOp::Mod => return Err(Mistake::new(token.span, "modulo by zero")),
+                    DurationOp::Div => return Err(RawParseError::new(token.span, "division by zero")),
+                    DurationOp::Mod => return Err(RawParseError::new(token.span, "modulo by zero")),
                     _ => {}
                 }
             }
@@ -85,7 +85,7 @@ impl Parser<'_> {
         }
     }
 
-    fn duration_primary(&mut self, context: Context) -> Result<ExprId, Mistake> {
+    fn duration_primary(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let token = self.peek()?;
         self.spend(token.span)?;
         if let Some((value, duration, span)) = self.literal()? {
@@ -102,14 +102,14 @@ impl Parser<'_> {
         }
     }
 
-    fn duration_variable(&mut self, op: DurationOp, context: Context) -> Result<ExprId, Mistake> {
+    fn duration_variable(&mut self, op: DurationOp, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let name = self.take()?;
         self.expect(Kind::LeftParen, context)?;
         let close = self.expect(Kind::RightParen, context)?;
         Ok(self.push_duration(op, None, None, name.span.to(close.span)))
     }
 
-    fn duration_function(&mut self, op: DurationOp, context: Context) -> Result<ExprId, Mistake> {
+    fn duration_function(&mut self, op: DurationOp, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let name = self.take()?;
         self.expect(Kind::LeftParen, context)?;
         let lhs = self.duration_operation(1, context)?;
@@ -119,7 +119,7 @@ impl Parser<'_> {
         Ok(self.push_duration(op, Some(lhs), Some(rhs), name.span.to(close.span)))
     }
 
-    fn duration_in_parens(&mut self, context: Context) -> Result<ExprId, Mistake> {
+    fn duration_in_parens(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let open = self.take()?;
         let inner = self.duration_operation(1, context)?;
         let close = self.expect(Kind::RightParen, context)?;
@@ -135,7 +135,7 @@ impl Parser<'_> {
         Ok(id)
     }
 
-    fn signed_duration(&mut self, negative: bool, sign: Span, operand: ExprId) -> Result<ExprId, Mistake> {
+    fn signed_duration(&mut self, negative: bool, sign: Span, operand: ExprId) -> Result<ExprId, RawParseError> {
         let span = sign.to(self.ast.span(operand));
         let node = &mut self.ast.nodes[operand.0 as usize];
         if let Expr::Number { value, .. } = &mut node.expr {
@@ -148,10 +148,10 @@ impl Parser<'_> {
         Ok(if negative { self.push_duration(DurationOp::Sub, None, Some(operand), span) } else { operand })
     }
 
-    fn within_range(&self, id: ExprId, blamed: Span) -> Result<ExprId, Mistake> {
+    fn within_range(&self, id: ExprId, error_span: Span) -> Result<ExprId, RawParseError> {
         match self.ast.expr(id) {
             Expr::Number { value, .. } if value.abs() > MAX_SECONDS || value.is_nan() => {
-                Err(Mistake::new(blamed, "duration out of range"))
+                Err(RawParseError::new(error_span, "duration out of range"))
             }
             _ => Ok(id),
         }
@@ -161,12 +161,12 @@ impl Parser<'_> {
         self.push(Expr::Duration(DurationExpr { op, lhs, rhs, wrapped: false }), span)
     }
 
-    fn spend(&mut self, span: Span) -> Result<(), Mistake> {
+    fn spend(&mut self, span: Span) -> Result<(), RawParseError> {
         match self.duration_budget.checked_sub(1) {
             Some(left) => self.duration_budget = left,
             None => {
                 let message = format!("duration expression has more than {DURATION_LIMIT} parts");
-                return Err(Mistake::new(span, message));
+                return Err(RawParseError::new(span, message));
             }
         }
         Ok(())

@@ -6,9 +6,9 @@
 //!
 //! *Not here:* selectors (`selector`), ranges (`range`), operator modifiers (`modifiers`).
 
-use super::{Context, Parser};
+use super::{Parser, SyntaxContext};
 use crate::promql::ast::{Aggregate, Binary, Call, Expr, ExprId, Matching};
-use crate::promql::error::Mistake;
+use crate::promql::error::RawParseError;
 use crate::promql::literal;
 use crate::promql::operator::{AggregateOp, BinaryOp};
 use crate::promql::position::Span;
@@ -16,10 +16,10 @@ use crate::promql::signature::Function;
 use crate::promql::token::{Keyword, Kind, Token};
 
 /// Precedence of a unary sign.
-const SIGN: u8 = 5;
+const SIGN_PRECEDENCE: u8 = 5;
 
-const AGGREGATION: Context = Context { place: "aggregation", expected: "" };
-const NOWHERE: Context = Context { place: "", expected: "" };
+const AGGREGATION: SyntaxContext = SyntaxContext { construct: "aggregation", expected: "" };
+const NO_CONTEXT: SyntaxContext = SyntaxContext { construct: "", expected: "" };
 
 /// An unfinished construct awaiting an operand.
 pub(super) enum Frame {
@@ -37,7 +37,7 @@ pub(super) struct Grouping {
 }
 
 /// The element that the parser expects next.
-enum Next {
+enum ParseState {
     Operand,
     Operator(ExprId),
     Done(ExprId),
@@ -48,48 +48,48 @@ fn precedence(op: BinaryOp) -> u8 {
         BinaryOp::Or => 1,
         BinaryOp::And | BinaryOp::Unless => 2,
         BinaryOp::Add | BinaryOp::Sub => 4,
-        BinaryOp::Mul | BinaryOp::Div | BinaryOp::Mod | BinaryOp::Atan2 => SIGN,
+        BinaryOp::Mul | BinaryOp::Div | BinaryOp::Mod | BinaryOp::Atan2 => SIGN_PRECEDENCE,
         BinaryOp::Pow => 6,
         _ => 3,
     }
 }
 
 impl Parser<'_> {
-    pub(super) fn whole_expression(&mut self) -> Result<ExprId, Mistake> {
+    pub(super) fn whole_expression(&mut self) -> Result<ExprId, RawParseError> {
         if self.peek()?.kind == Kind::Eof {
-            return Err(Mistake::new(Span::default(), "no expression found in input"));
+            return Err(RawParseError::new(Span::default(), "no expression found in input"));
         }
-        let mut next = Next::Operand;
+        let mut next = ParseState::Operand;
         loop {
             next = match next {
-                Next::Operand => self.operand()?,
-                Next::Operator(value) => self.operator(value)?,
-                Next::Done(root) => return Ok(root),
+                ParseState::Operand => self.operand()?,
+                ParseState::Operator(value) => self.operator(value)?,
+                ParseState::Done(root) => return Ok(root),
             };
         }
     }
 
-    fn operand(&mut self) -> Result<Next, Mistake> {
+    fn operand(&mut self) -> Result<ParseState, RawParseError> {
         if let Some((value, duration, span)) = self.literal()? {
-            return Ok(Next::Operator(self.push(Expr::Number { value, duration }, span)));
+            return Ok(ParseState::Operator(self.push(Expr::Number { value, duration }, span)));
         }
         if let Some((negative, span)) = self.sign()? {
             self.stack.push(Frame::Sign { negative, start: span.start });
-            return Ok(Next::Operand);
+            return Ok(ParseState::Operand);
         }
         let token = self.peek()?;
         match token.kind {
             Kind::String => {
                 self.take()?;
                 let bytes = literal::unquote(token.text(self.text)).into_boxed_slice();
-                Ok(Next::Operator(self.push(Expr::String(bytes), token.span)))
+                Ok(ParseState::Operator(self.push(Expr::String(bytes), token.span)))
             }
             Kind::LeftParen => {
                 self.take()?;
                 self.stack.push(Frame::Paren { start: token.span.start });
-                Ok(Next::Operand)
+                Ok(ParseState::Operand)
             }
-            Kind::LeftBrace => Ok(Next::Operator(self.vector_selector(None)?)),
+            Kind::LeftBrace => Ok(ParseState::Operator(self.vector_selector(None)?)),
             Kind::Aggregate(op) => self.aggregate(op),
             kind if kind.is_metric_name() => self.call_or_selector(),
             _ => Err(self.unexpected_here(token)),
@@ -97,36 +97,36 @@ impl Parser<'_> {
     }
 
     /// Parses a name as a function call if a parenthesis follows, otherwise as a selector.
-    fn call_or_selector(&mut self) -> Result<Next, Mistake> {
+    fn call_or_selector(&mut self) -> Result<ParseState, RawParseError> {
         let name = self.take()?;
         let callable = name.kind == Kind::Identifier || matches!(name.kind, Kind::Word(word) if word.is_function());
         if !callable || self.take_if(Kind::LeftParen)?.is_none() {
-            return Ok(Next::Operator(self.vector_selector(Some(name))?));
+            return Ok(ParseState::Operator(self.vector_selector(Some(name))?));
         }
         if self.take_if(Kind::RightParen)?.is_some() {
-            return self.close_call(name, Vec::new()).map(Next::Operator);
+            return self.close_call(name, Vec::new()).map(ParseState::Operator);
         }
         self.stack.push(Frame::Call { name, args: Vec::new() });
-        Ok(Next::Operand)
+        Ok(ParseState::Operand)
     }
 
-    fn aggregate(&mut self, op: AggregateOp) -> Result<Next, Mistake> {
+    fn aggregate(&mut self, op: AggregateOp) -> Result<ParseState, RawParseError> {
         let name = self.take()?;
         let start = name.span.start;
         let next = self.peek()?.kind;
         if !matches!(next, Kind::LeftParen | Kind::Word(Keyword::By | Keyword::Without)) {
-            return Ok(Next::Operator(self.vector_selector(Some(name))?));
+            return Ok(ParseState::Operator(self.vector_selector(Some(name))?));
         }
         let grouping = self.grouping()?;
         self.expect(Kind::LeftParen, AGGREGATION)?;
         if self.take_if(Kind::RightParen)?.is_some() {
-            return self.close_aggregate(op, start, grouping, Vec::new()).map(Next::Operator);
+            return self.close_aggregate(op, start, grouping, Vec::new()).map(ParseState::Operator);
         }
         self.stack.push(Frame::Aggregate { op, start, grouping, args: Vec::new() });
-        Ok(Next::Operand)
+        Ok(ParseState::Operand)
     }
 
-    fn grouping(&mut self) -> Result<Option<Grouping>, Mistake> {
+    fn grouping(&mut self) -> Result<Option<Grouping>, RawParseError> {
         let without = match self.peek()?.kind {
             Kind::Word(Keyword::By) => false,
             Kind::Word(Keyword::Without) => true,
@@ -136,46 +136,46 @@ impl Parser<'_> {
         Ok(Some(Grouping { without, labels: self.label_list()? }))
     }
 
-    fn operator(&mut self, value: ExprId) -> Result<Next, Mistake> {
+    fn operator(&mut self, value: ExprId) -> Result<ParseState, RawParseError> {
         let token = self.peek()?;
         match token.kind {
-            Kind::LeftBracket => self.range(value).map(Next::Operator),
-            Kind::At => self.at(value).map(Next::Operator),
-            Kind::Word(Keyword::Offset) => self.offset(value).map(Next::Operator),
-            Kind::Word(Keyword::Anchored) => self.extend_range(value, true).map(Next::Operator),
-            Kind::Word(Keyword::Smoothed) => self.extend_range(value, false).map(Next::Operator),
+            Kind::LeftBracket => self.range(value).map(ParseState::Operator),
+            Kind::At => self.at(value).map(ParseState::Operator),
+            Kind::Word(Keyword::Offset) => self.offset(value).map(ParseState::Operator),
+            Kind::Word(Keyword::Anchored) => self.extend_range(value, true).map(ParseState::Operator),
+            Kind::Word(Keyword::Smoothed) => self.extend_range(value, false).map(ParseState::Operator),
             Kind::Op(op) => {
-                let lhs = self.complete(value, Some(op))?;
+                let lhs = self.reduce(value, Some(op))?;
                 self.take()?;
                 let (return_bool, matching) = self.binary_modifiers()?;
                 self.stack.push(Frame::Binary { op, lhs, return_bool, matching: Box::new(matching) });
-                Ok(Next::Operand)
+                Ok(ParseState::Operand)
             }
             _ => {
-                let value = self.complete(value, None)?;
+                let value = self.reduce(value, None)?;
                 self.close(value, token)
             }
         }
     }
 
     /// Handles the token after a complete expression, which must end an argument, a parenthesis or the query.
-    fn close(&mut self, value: ExprId, token: Token) -> Result<Next, Mistake> {
+    fn close(&mut self, value: ExprId, token: Token) -> Result<ParseState, RawParseError> {
         match (self.stack.pop(), token.kind) {
-            (None, Kind::Eof) => Ok(Next::Done(value)),
+            (None, Kind::Eof) => Ok(ParseState::Done(value)),
             (Some(Frame::Paren { start }), Kind::RightParen) => {
                 self.take()?;
                 let span = Span { start, end: token.span.end };
-                Ok(Next::Operator(self.push(Expr::Paren(value), span)))
+                Ok(ParseState::Operator(self.push(Expr::Paren(value), span)))
             }
             (Some(Frame::Call { name, mut args }), Kind::RightParen) => {
                 self.take()?;
                 args.push(value);
-                self.close_call(name, args).map(Next::Operator)
+                self.close_call(name, args).map(ParseState::Operator)
             }
             (Some(Frame::Aggregate { op, start, grouping, mut args }), Kind::RightParen) => {
                 self.take()?;
                 args.push(value);
-                self.close_aggregate(op, start, grouping, args).map(Next::Operator)
+                self.close_aggregate(op, start, grouping, args).map(ParseState::Operator)
             }
             (Some(mut frame @ (Frame::Call { .. } | Frame::Aggregate { .. })), Kind::Comma) => {
                 self.take()?;
@@ -184,9 +184,9 @@ impl Parser<'_> {
                 }
                 self.stack.push(frame);
                 if !self.peek()?.kind.starts_expression() {
-                    return Err(Mistake::new(token.span, "trailing commas not allowed in function call args"));
+                    return Err(RawParseError::new(token.span, "trailing commas not allowed in function call args"));
                 }
-                Ok(Next::Operand)
+                Ok(ParseState::Operand)
             }
             (frame, _) => {
                 self.stack.extend(frame);
@@ -196,15 +196,15 @@ impl Parser<'_> {
     }
 
     /// Reduces pending operators that bind more tightly than `op`; if `None`, all up to the enclosing parenthesis.
-    fn complete(&mut self, mut value: ExprId, op: Option<BinaryOp>) -> Result<ExprId, Mistake> {
+    fn reduce(&mut self, mut value: ExprId, op: Option<BinaryOp>) -> Result<ExprId, RawParseError> {
         loop {
-            let waiting = match self.stack.last() {
-                Some(Frame::Sign { .. }) => SIGN,
+            let pending = match self.stack.last() {
+                Some(Frame::Sign { .. }) => SIGN_PRECEDENCE,
                 Some(Frame::Binary { op, .. }) => precedence(*op),
                 _ => return Ok(value),
             };
             // Operators of one precedence associate to the left, `^` to the right.
-            if op.is_some_and(|op| precedence(op) > waiting || op == BinaryOp::Pow && waiting == precedence(op)) {
+            if op.is_some_and(|op| precedence(op) > pending || op == BinaryOp::Pow && pending == precedence(op)) {
                 return Ok(value);
             }
             value = match self.stack.pop() {
@@ -237,17 +237,17 @@ impl Parser<'_> {
         rhs: ExprId,
         return_bool: bool,
         matching: Matching,
-    ) -> Result<ExprId, Mistake> {
+    ) -> Result<ExprId, RawParseError> {
         let span = self.ast.span(lhs).to(self.ast.span(rhs));
         let fills = matching.fill_left.is_some() || matching.fill_right.is_some();
         if fills && !self.options.fill_modifiers {
-            return Err(Mistake::new(span, "binop fill modifiers are experimental and not enabled"));
+            return Err(RawParseError::new(span, "binop fill modifiers are experimental and not enabled"));
         }
         let binary = Binary { op, lhs, rhs, return_bool, matching: Some(matching) };
         Ok(self.push(Expr::Binary(Box::new(binary)), span))
     }
 
-    fn close_call(&mut self, name: Token, args: Vec<ExprId>) -> Result<ExprId, Mistake> {
+    fn close_call(&mut self, name: Token, args: Vec<ExprId>) -> Result<ExprId, RawParseError> {
         let text = name.text(self.text);
         // Function names that are also keywords are case-insensitive.
         let function = match name.kind {
@@ -255,10 +255,10 @@ impl Parser<'_> {
             _ => Function::by_name(text),
         };
         let Some(function) = function else {
-            return Err(Mistake::new(name.span, format!("unknown function with name \"{text}\"")));
+            return Err(RawParseError::new(name.span, format!("unknown function with name \"{text}\"")));
         };
         if function.experimental && !self.options.experimental_functions {
-            return Err(Mistake::new(name.span, format!("function \"{text}\" is not enabled")));
+            return Err(RawParseError::new(name.span, format!("function \"{text}\" is not enabled")));
         }
         let span = Span { start: name.span.start, end: self.last_closing };
         Ok(self.push(Expr::Call(Call { function, args }), span))
@@ -270,16 +270,16 @@ impl Parser<'_> {
         start: u32,
         mut grouping: Option<Grouping>,
         args: Vec<ExprId>,
-    ) -> Result<ExprId, Mistake> {
+    ) -> Result<ExprId, RawParseError> {
         if grouping.is_none() {
             grouping = self.grouping()?;
         }
         let span = Span { start, end: self.last_closing };
         let (param, expr) = match (op.has_param(), &*args) {
-            (_, []) => return Err(Mistake::new(span, "no arguments for aggregate expression provided")),
+            (_, []) => return Err(RawParseError::new(span, "no arguments for aggregate expression provided")),
             _ if op.is_experimental() && !self.options.experimental_functions => {
                 let flag = "must be enabled with --enable-feature=promql-experimental-functions";
-                return Err(Mistake::new(span, format!("{op}() is experimental and {flag}")));
+                return Err(RawParseError::new(span, format!("{op}() is experimental and {flag}")));
             }
             (false, [expr]) => (None, *expr),
             (true, [param, expr]) => (Some(*param), *expr),
@@ -289,7 +289,7 @@ impl Parser<'_> {
                     1 + usize::from(has_param),
                     args.len()
                 );
-                return Err(Mistake::new(span, message));
+                return Err(RawParseError::new(span, message));
             }
         };
         let Grouping { without, labels } = grouping.unwrap_or(Grouping { without: false, labels: Vec::new() });
@@ -298,8 +298,8 @@ impl Parser<'_> {
     }
 
     /// The error for an unexpected token, which mentions an enclosing aggregation if there is one.
-    fn unexpected_here(&self, token: Token) -> Mistake {
+    fn unexpected_here(&self, token: Token) -> RawParseError {
         let inside = self.stack.iter().any(|frame| matches!(frame, Frame::Aggregate { .. }));
-        self.unexpected(token, if inside { AGGREGATION } else { NOWHERE })
+        self.unexpected(token, if inside { AGGREGATION } else { NO_CONTEXT })
     }
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use super::ast::{Ast, Expr, ExprId, Node};
 use super::check;
-use super::error::{Mistake, ParseError};
+use super::error::{ParseError, RawParseError};
 use super::lexer::Lexer;
 use super::operator::BinaryOp;
 use super::position::Span;
@@ -39,7 +39,7 @@ const DURATION_LIMIT: usize = 200;
 pub const PATTERN_BYTES: usize = 64 << 20;
 
 /// Granularity of memory requests to `admit`.
-const STEP_BYTES: usize = 64 << 10;
+const RESERVATION_BYTES: usize = 64 << 10;
 
 /// Parts of the language that Prometheus hides behind feature flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -71,18 +71,18 @@ pub fn parse(text: &str, options: ParseOptions) -> Result<Ast, ParseError> {
 pub fn parse_within(
     text: &str,
     options: ParseOptions,
-    most: usize,
+    max_bytes: usize,
     admit: &dyn Fn(usize) -> bool,
 ) -> Result<Ast, ParseError> {
     let mut parser = Parser::new(text, options);
-    (parser.most_bytes, parser.admit) = (most, admit);
+    (parser.max_bytes, parser.admit) = (max_bytes, admit);
     let parsed = parser.whole_expression().and_then(|root| {
         parser.ast.root = root;
         check::check(&mut parser.ast)
     });
     match parsed {
         Ok(()) => Ok(parser.ast),
-        Err(mistake) => Err(ParseError::new(mistake, text)),
+        Err(error) => Err(ParseError::new(error, text)),
     }
 }
 
@@ -90,19 +90,19 @@ pub fn parse_within(
 /// callers that need a non-empty matcher must check [`Matcher::matches_empty`].
 pub fn parse_selector(text: &str) -> Result<Vec<Matcher>, ParseError> {
     let mut parser = Parser::new(text, ParseOptions::all());
-    parser.whole_selector().map_err(|mistake| ParseError::new(mistake, text))
+    parser.whole_selector().map_err(|error| ParseError::new(error, text))
 }
 
 /// Parses the metric at the start of a series description (`metric{a="b"} …`); returns its labels and end offset.
 pub fn parse_metric(text: &str) -> Result<(Labels, usize), ParseError> {
     let mut parser = Parser::new(text, ParseOptions::all());
-    parser.metric().map_err(|mistake| ParseError::new(mistake, text))
+    parser.metric().map_err(|error| ParseError::new(error, text))
 }
 
 /// The construct being parsed and the tokens expected, for syntax error messages.
 #[derive(Clone, Copy)]
-struct Context {
-    place: &'static str,
+struct SyntaxContext {
+    construct: &'static str,
     expected: &'static str,
 }
 
@@ -120,7 +120,7 @@ struct Parser<'a> {
     pattern_bytes: usize,
     /// Heap bytes owned by AST nodes.
     node_bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
     admit: &'a dyn Fn(usize) -> bool,
     /// Bytes granted by `admit`.
     admitted: usize,
@@ -139,26 +139,26 @@ impl<'a> Parser<'a> {
             duration_budget: 0,
             pattern_bytes: 0,
             node_bytes: 0,
-            most_bytes: usize::MAX,
+            max_bytes: usize::MAX,
             admit: &|_| true,
             admitted: 0,
         }
     }
 
-    fn peek(&mut self) -> Result<Token, Mistake> {
+    fn peek(&mut self) -> Result<Token, RawParseError> {
         match self.peeked {
             Some(token) => Ok(token),
             None => Ok(*self.peeked.insert(self.lexer.next()?)),
         }
     }
 
-    fn take(&mut self) -> Result<Token, Mistake> {
+    fn take(&mut self) -> Result<Token, RawParseError> {
         let token = self.peek()?;
-        if self.held_bytes() > self.most_bytes {
-            let message = format!("query is too large: parsing it takes more than {} bytes", self.most_bytes);
-            return Err(Mistake::new(token.span, message));
+        if self.held_bytes() > self.max_bytes {
+            let message = format!("query is too large: parsing it takes more than {} bytes", self.max_bytes);
+            return Err(RawParseError::new(token.span, message));
         }
-        self.need(0, token.span)?;
+        self.reserve(0, token.span)?;
         self.peeked = None;
         if matches!(
             token.kind,
@@ -169,29 +169,29 @@ impl<'a> Parser<'a> {
         Ok(token)
     }
 
-    fn take_if(&mut self, kind: Kind) -> Result<Option<Token>, Mistake> {
+    fn take_if(&mut self, kind: Kind) -> Result<Option<Token>, RawParseError> {
         if self.peek()?.kind == kind { self.take().map(Some) } else { Ok(None) }
     }
 
     /// Consumes a token of the given kind, or fails with a syntax error.
-    fn expect(&mut self, kind: Kind, context: Context) -> Result<Token, Mistake> {
+    fn expect(&mut self, kind: Kind, context: SyntaxContext) -> Result<Token, RawParseError> {
         let token = self.peek()?;
         if token.kind == kind { self.take() } else { Err(self.unexpected(token, context)) }
     }
 
-    fn unexpected(&self, token: Token, context: Context) -> Mistake {
+    fn unexpected(&self, token: Token, context: SyntaxContext) -> RawParseError {
         let mut message = format!("unexpected {}", token.describe(self.text));
-        if !context.place.is_empty() {
-            message = format!("{message} in {}", context.place);
+        if !context.construct.is_empty() {
+            message = format!("{message} in {}", context.construct);
         }
         if !context.expected.is_empty() {
             message = format!("{message}, expected {}", context.expected);
         }
-        Mistake::new(token.span, message)
+        RawParseError::new(token.span, message)
     }
 
     /// Consumes an optional sign; the flag is true for `-`.
-    fn sign(&mut self) -> Result<Option<(bool, Span)>, Mistake> {
+    fn sign(&mut self) -> Result<Option<(bool, Span)>, RawParseError> {
         let token = self.peek()?;
         Ok(match token.kind {
             Kind::Op(op @ (BinaryOp::Add | BinaryOp::Sub)) => {
@@ -203,7 +203,7 @@ impl<'a> Parser<'a> {
     }
 
     /// The value of a number or duration token, and whether it is a duration; `None` for other tokens.
-    fn literal(&mut self) -> Result<Option<(f64, bool, Span)>, Mistake> {
+    fn literal(&mut self) -> Result<Option<(f64, bool, Span)>, RawParseError> {
         let token = self.peek()?;
         let (value, duration) = match token.kind {
             Kind::Number => (super::literal::number(token.text(self.text)), false),
@@ -211,13 +211,13 @@ impl<'a> Parser<'a> {
             _ => return Ok(None),
         };
         self.take()?;
-        value.map(|v| Some((v, duration, token.span))).map_err(|message| Mistake::new(token.span, message))
+        value.map(|v| Some((v, duration, token.span))).map_err(|message| RawParseError::new(token.span, message))
     }
 
     /// The text of a string token, which must be UTF-8 here because it names a label or is a label's value.
-    fn utf8_string(&self, token: Token) -> Result<String, Mistake> {
+    fn utf8_string(&self, token: Token) -> Result<String, RawParseError> {
         String::from_utf8(super::literal::unquote(token.text(self.text)))
-            .map_err(|_| Mistake::new(token.span, "label names and values must be valid UTF-8"))
+            .map_err(|_| RawParseError::new(token.span, "label names and values must be valid UTF-8"))
     }
 
     fn push(&mut self, expr: Expr, span: Span) -> ExprId {
@@ -226,14 +226,14 @@ impl<'a> Parser<'a> {
     }
 
     /// Reserves the AST's current size plus `more` bytes through `admit`.
-    fn need(&mut self, more: usize, span: Span) -> Result<(), Mistake> {
+    fn reserve(&mut self, more: usize, span: Span) -> Result<(), RawParseError> {
         let missing = (self.held_bytes() + more).saturating_sub(self.admitted);
         if missing == 0 {
             return Ok(());
         }
-        let step = missing.next_multiple_of(STEP_BYTES);
+        let step = missing.next_multiple_of(RESERVATION_BYTES);
         if !(self.admit)(step) {
-            return Err(Mistake::new(span, "not enough memory to parse the query".to_owned()));
+            return Err(RawParseError::new(span, "not enough memory to parse the query".to_owned()));
         }
         self.admitted += step;
         Ok(())

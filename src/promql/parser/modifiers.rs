@@ -7,21 +7,21 @@
 
 use std::sync::Arc;
 
-use super::{Context, Parser};
+use super::{Parser, SyntaxContext};
 use crate::model::labels::quote_bytes;
 use crate::promql::ast::{Cardinality, Matching};
-use crate::promql::error::Mistake;
+use crate::promql::error::RawParseError;
 use crate::promql::literal::unquote;
 use crate::promql::token::{Keyword, Kind};
 
-const LABEL: Context = Context { place: "grouping opts", expected: "label" };
-const OPEN: Context = Context { place: "grouping opts", expected: "\"(\"" };
-const SEPARATOR: Context = Context { place: "grouping opts", expected: "\",\" or \")\"" };
-const NOWHERE: Context = Context { place: "", expected: "" };
+const LABEL: SyntaxContext = SyntaxContext { construct: "grouping opts", expected: "label" };
+const OPEN: SyntaxContext = SyntaxContext { construct: "grouping opts", expected: "\"(\"" };
+const SEPARATOR: SyntaxContext = SyntaxContext { construct: "grouping opts", expected: "\",\" or \")\"" };
+const NO_CONTEXT: SyntaxContext = SyntaxContext { construct: "", expected: "" };
 
 impl Parser<'_> {
     /// Parses the modifiers between an operator and its right operand; the flag is set for `bool`.
-    pub(super) fn binary_modifiers(&mut self) -> Result<(bool, Matching), Mistake> {
+    pub(super) fn binary_modifiers(&mut self) -> Result<(bool, Matching), RawParseError> {
         let mut matching = Matching::default();
         let return_bool = self.take_if(Kind::Word(Keyword::Bool))?.is_some();
         let kind = self.peek()?.kind;
@@ -35,7 +35,7 @@ impl Parser<'_> {
         Ok((return_bool, matching))
     }
 
-    fn group_modifier(&mut self, matching: &mut Matching) -> Result<(), Mistake> {
+    fn group_modifier(&mut self, matching: &mut Matching) -> Result<(), RawParseError> {
         matching.cardinality = match self.peek()?.kind {
             Kind::Word(Keyword::GroupLeft) => Cardinality::ManyToOne,
             Kind::Word(Keyword::GroupRight) => Cardinality::OneToMany,
@@ -52,7 +52,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn fill_modifiers(&mut self, matching: &mut Matching) -> Result<(), Mistake> {
+    fn fill_modifiers(&mut self, matching: &mut Matching) -> Result<(), RawParseError> {
         if self.take_if(Kind::Word(Keyword::Fill))?.is_some() {
             let value = self.fill_value()?;
             (matching.fill_left, matching.fill_right) = (Some(value), Some(value));
@@ -73,19 +73,19 @@ impl Parser<'_> {
         }
     }
 
-    fn fill_value(&mut self) -> Result<f64, Mistake> {
-        self.expect(Kind::LeftParen, NOWHERE)?;
+    fn fill_value(&mut self) -> Result<f64, RawParseError> {
+        self.expect(Kind::LeftParen, NO_CONTEXT)?;
         let negative = self.sign()?.is_some_and(|(negative, _)| negative);
         let Some((value, ..)) = self.literal()? else {
             let token = self.peek()?;
-            return Err(self.unexpected(token, NOWHERE));
+            return Err(self.unexpected(token, NO_CONTEXT));
         };
-        self.expect(Kind::RightParen, NOWHERE)?;
+        self.expect(Kind::RightParen, NO_CONTEXT)?;
         Ok(if negative { -value } else { value })
     }
 
     /// `(a, b, "c.d")`; a trailing comma is allowed.
-    pub(super) fn label_list(&mut self) -> Result<Vec<Arc<str>>, Mistake> {
+    pub(super) fn label_list(&mut self) -> Result<Vec<Arc<str>>, RawParseError> {
         self.expect(Kind::LeftParen, OPEN)?;
         let mut labels: Vec<Arc<str>> = Vec::new();
         while self.take_if(Kind::RightParen)?.is_none() {
@@ -98,7 +98,7 @@ impl Parser<'_> {
                         Ok(name) if !name.is_empty() => labels.push(Arc::from(name)),
                         _ => {
                             let problem = format!("invalid label name for grouping: {}", quote_bytes(&name));
-                            return Err(Mistake::new(token.span, problem));
+                            return Err(RawParseError::new(token.span, problem));
                         }
                     }
                 }

@@ -4,24 +4,25 @@
 //!
 //! *Not here:* duration expressions (`duration`).
 
-use super::{Context, Parser};
+use super::{Parser, SyntaxContext};
 use crate::promql::ast::{At, Expr, ExprId, MatrixSelector, Shift, Subquery, VectorSelector};
-use crate::promql::error::Mistake;
+use crate::promql::error::RawParseError;
 use crate::promql::literal::seconds_to_ms;
 use crate::promql::position::Span;
 use crate::promql::token::{Keyword, Kind, Token};
 
-const RANGE: Context =
-    Context { place: "subquery or range selector", expected: "number, duration, step(), or range()" };
-const COLON: Context = Context { place: "subquery or range", expected: "\":\" or \"]\"" };
-const STEP: Context = Context { place: "subquery selector", expected: "number, duration, step(), range(), or \"]\"" };
-const CLOSE: Context = Context { place: "subquery selector", expected: "\"]\"" };
-const OFFSET: Context = Context { place: "offset", expected: "number, duration, step(), or range()" };
-const AT: Context = Context { place: "@", expected: "timestamp" };
+const RANGE: SyntaxContext =
+    SyntaxContext { construct: "subquery or range selector", expected: "number, duration, step(), or range()" };
+const COLON: SyntaxContext = SyntaxContext { construct: "subquery or range", expected: "\":\" or \"]\"" };
+const STEP: SyntaxContext =
+    SyntaxContext { construct: "subquery selector", expected: "number, duration, step(), range(), or \"]\"" };
+const CLOSE: SyntaxContext = SyntaxContext { construct: "subquery selector", expected: "\"]\"" };
+const OFFSET: SyntaxContext = SyntaxContext { construct: "offset", expected: "number, duration, step(), or range()" };
+const AT: SyntaxContext = SyntaxContext { construct: "@", expected: "timestamp" };
 
 impl Parser<'_> {
     /// Parses `[range]`, `[range:]` or `[range:step]` after `operand`.
-    pub(super) fn range(&mut self, operand: ExprId) -> Result<ExprId, Mistake> {
+    pub(super) fn range(&mut self, operand: ExprId) -> Result<ExprId, RawParseError> {
         let open = self.take()?;
         let (range_ms, range_expr) = self.positive_duration(RANGE)?;
         if let Some(close) = self.take_if(Kind::RightBracket)? {
@@ -42,17 +43,17 @@ impl Parser<'_> {
         Ok(self.push(Expr::Subquery(Box::new(subquery)), span))
     }
 
-    fn check_range(&self, operand: ExprId, brackets: Span) -> Result<(), Mistake> {
+    fn check_range(&self, operand: ExprId, brackets: Span) -> Result<(), RawParseError> {
         let message = match self.ast.expr(operand) {
             Expr::Vector(vs) if has_offset(&vs.shift) => "no offset modifiers allowed before range",
             Expr::Vector(vs) if vs.shift.at.is_some() => "no @ modifiers allowed before range",
             Expr::Vector(_) => return Ok(()),
             _ => "ranges only allowed for vector selectors",
         };
-        Err(Mistake::new(brackets, message))
+        Err(RawParseError::new(brackets, message))
     }
 
-    pub(super) fn offset(&mut self, operand: ExprId) -> Result<ExprId, Mistake> {
+    pub(super) fn offset(&mut self, operand: ExprId) -> Result<ExprId, RawParseError> {
         self.take()?;
         let (offset_ms, offset_expr) = self.offset_duration(OFFSET)?;
         let span = self.ast.span(operand);
@@ -60,14 +61,14 @@ impl Parser<'_> {
             return Err(not_shiftable("offset", span));
         };
         if has_offset(shift) {
-            return Err(Mistake::new(span, "offset may not be set multiple times"));
+            return Err(RawParseError::new(span, "offset may not be set multiple times"));
         }
         (shift.offset_ms, shift.offset_expr) = (offset_ms, offset_expr);
         self.extend_to_last_closing(operand);
         Ok(operand)
     }
 
-    pub(super) fn at(&mut self, operand: ExprId) -> Result<ExprId, Mistake> {
+    pub(super) fn at(&mut self, operand: ExprId) -> Result<ExprId, RawParseError> {
         self.take()?;
         let token = self.peek()?;
         let span = self.ast.span(operand);
@@ -80,21 +81,21 @@ impl Parser<'_> {
             return Err(not_shiftable("@", span));
         };
         if shift.at.is_some() {
-            return Err(Mistake::new(span, "@ <timestamp> may not be set multiple times"));
+            return Err(RawParseError::new(span, "@ <timestamp> may not be set multiple times"));
         }
         shift.at = Some(at);
         self.extend_to_last_closing(operand);
         Ok(operand)
     }
 
-    fn at_word(&mut self, at: At) -> Result<At, Mistake> {
+    fn at_word(&mut self, at: At) -> Result<At, RawParseError> {
         self.take()?;
         self.expect(Kind::LeftParen, AT)?;
         self.expect(Kind::RightParen, AT)?;
         Ok(at)
     }
 
-    fn at_timestamp(&mut self, first: Token, operand: Span) -> Result<At, Mistake> {
+    fn at_timestamp(&mut self, first: Token, operand: Span) -> Result<At, RawParseError> {
         let negative = self.sign()?.is_some_and(|(negative, _)| negative);
         let Some((value, ..)) = self.literal()? else {
             let token = if negative { self.peek()? } else { first };
@@ -104,28 +105,28 @@ impl Parser<'_> {
         if !seconds.is_finite() || seconds >= i64::MAX as f64 || seconds <= i64::MIN as f64 {
             let shown =
                 if seconds.is_finite() { format!("{seconds:.6}") } else { crate::model::number::format_f(seconds) };
-            return Err(Mistake::new(operand, format!("timestamp out of bounds for @ modifier: {shown}")));
+            return Err(RawParseError::new(operand, format!("timestamp out of bounds for @ modifier: {shown}")));
         }
         Ok(At::Time((seconds * 1000.).round() as i64))
     }
 
-    pub(super) fn extend_range(&mut self, operand: ExprId, anchored: bool) -> Result<ExprId, Mistake> {
+    pub(super) fn extend_range(&mut self, operand: ExprId, anchored: bool) -> Result<ExprId, RawParseError> {
         self.take()?;
         let word = if anchored { "anchored" } else { "smoothed" };
         let span = self.ast.span(operand);
         if !self.options.extended_range_selectors {
-            return Err(Mistake::new(span, format!("{word} modifier is experimental and not enabled")));
+            return Err(RawParseError::new(span, format!("{word} modifier is experimental and not enabled")));
         }
         if matches!(self.ast.expr(operand), Expr::Subquery(_)) {
-            return Err(Mistake::new(span, format!("{word} modifier is not supported for subqueries")));
+            return Err(RawParseError::new(span, format!("{word} modifier is not supported for subqueries")));
         }
         let Some(selector) = self.selector_mut(operand) else {
-            return Err(Mistake::new(span, format!("{word} modifier not implemented")));
+            return Err(RawParseError::new(span, format!("{word} modifier not implemented")));
         };
         selector.anchored |= anchored;
         selector.smoothed |= !anchored;
         if selector.anchored && selector.smoothed {
-            return Err(Mistake::new(span, "anchored and smoothed modifiers cannot be used together"));
+            return Err(RawParseError::new(span, "anchored and smoothed modifiers cannot be used together"));
         }
         Ok(operand)
     }
@@ -156,18 +157,18 @@ impl Parser<'_> {
     }
 
     /// Parses a positive literal into milliseconds, or returns an expression to be folded and checked later.
-    fn positive_duration(&mut self, context: Context) -> Result<(i64, Option<ExprId>), Mistake> {
+    fn positive_duration(&mut self, context: SyntaxContext) -> Result<(i64, Option<ExprId>), RawParseError> {
         let id = self.duration(context)?;
         match self.ast.expr(id) {
             Expr::Number { value, .. } if *value <= 0. => {
-                Err(Mistake::new(self.ast.span(id), "duration must be greater than 0"))
+                Err(RawParseError::new(self.ast.span(id), "duration must be greater than 0"))
             }
             Expr::Number { value, .. } => Ok((seconds_to_ms(*value), None)),
             _ => Ok((0, Some(id))),
         }
     }
 
-    fn offset_duration(&mut self, context: Context) -> Result<(i64, Option<ExprId>), Mistake> {
+    fn offset_duration(&mut self, context: SyntaxContext) -> Result<(i64, Option<ExprId>), RawParseError> {
         let id = self.duration_of_offset(context)?;
         match self.ast.expr(id) {
             Expr::Number { value, .. } => Ok((seconds_to_ms(*value), None)),
@@ -180,7 +181,7 @@ fn has_offset(shift: &Shift) -> bool {
     shift.offset_ms != 0 || shift.offset_expr.is_some()
 }
 
-fn not_shiftable(modifier: &str, span: Span) -> Mistake {
+fn not_shiftable(modifier: &str, span: Span) -> RawParseError {
     let wanted = "an instant vector selector or range vector selector or a subquery";
-    Mistake::new(span, format!("{modifier} modifier must be preceded by {wanted}"))
+    RawParseError::new(span, format!("{modifier} modifier must be preceded by {wanted}"))
 }

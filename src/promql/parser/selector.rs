@@ -7,29 +7,29 @@
 use std::sync::Arc;
 
 use super::PATTERN_BYTES;
-use super::{Context, Parser};
+use super::{Parser, SyntaxContext};
 use crate::model::regexp::{check_length, working_bytes};
 use crate::model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Expr, ExprId, Shift, VectorSelector};
-use crate::promql::error::Mistake;
+use crate::promql::error::RawParseError;
 use crate::promql::operator::BinaryOp;
 use crate::promql::token::{Kind, Token};
 
 const MATCHING: &str = "label matching";
-const MATCHER: Context = Context { place: MATCHING, expected: "identifier or \"}\"" };
-const OPERATOR: Context = Context { place: MATCHING, expected: "label matching operator" };
-const VALUE: Context = Context { place: MATCHING, expected: "string" };
-const SEPARATOR: Context = Context { place: MATCHING, expected: "\",\" or \"}\"" };
+const MATCHER: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "identifier or \"}\"" };
+const OPERATOR: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "label matching operator" };
+const VALUE: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "string" };
+const SEPARATOR: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "\",\" or \"}\"" };
 const SET: &str = "label set";
-const SET_ITEM: Context = Context { place: SET, expected: "identifier or \"}\"" };
-const SET_OPERATOR: Context = Context { place: SET, expected: "\"=\"" };
-const SET_VALUE: Context = Context { place: SET, expected: "string" };
-const SET_SEPARATOR: Context = Context { place: SET, expected: "\",\" or \"}\"" };
-const NOWHERE: Context = Context { place: "", expected: "" };
+const SET_ITEM: SyntaxContext = SyntaxContext { construct: SET, expected: "identifier or \"}\"" };
+const SET_OPERATOR: SyntaxContext = SyntaxContext { construct: SET, expected: "\"=\"" };
+const SET_VALUE: SyntaxContext = SyntaxContext { construct: SET, expected: "string" };
+const SET_SEPARATOR: SyntaxContext = SyntaxContext { construct: SET, expected: "\",\" or \"}\"" };
+const NO_CONTEXT: SyntaxContext = SyntaxContext { construct: "", expected: "" };
 
 impl Parser<'_> {
     /// Parses a selector that starts with `name` (already consumed) or with a brace.
-    pub(super) fn vector_selector(&mut self, name: Option<Token>) -> Result<ExprId, Mistake> {
+    pub(super) fn vector_selector(&mut self, name: Option<Token>) -> Result<ExprId, RawParseError> {
         let start = name.map_or(self.peek()?.span, |token| token.span);
         let mut span = start;
         let mut matchers = Vec::new();
@@ -51,22 +51,22 @@ impl Parser<'_> {
     }
 
     /// Parses the entire input as one selector.
-    pub(super) fn whole_selector(&mut self) -> Result<Vec<Matcher>, Mistake> {
+    pub(super) fn whole_selector(&mut self) -> Result<Vec<Matcher>, RawParseError> {
         let token = self.peek()?;
         let name = match token.kind {
             Kind::LeftBrace => None,
             kind if kind.is_metric_name() => Some(self.take()?),
-            _ => return Err(self.unexpected(token, NOWHERE)),
+            _ => return Err(self.unexpected(token, NO_CONTEXT)),
         };
         let id = self.vector_selector(name)?;
-        self.expect(Kind::Eof, NOWHERE)?;
+        self.expect(Kind::Eof, NO_CONTEXT)?;
         Ok(match self.ast.expr_mut(id) {
             Expr::Vector(selector) => std::mem::take(&mut selector.matchers),
             _ => Vec::new(),
         })
     }
 
-    fn matchers(&mut self) -> Result<Vec<Matcher>, Mistake> {
+    fn matchers(&mut self) -> Result<Vec<Matcher>, RawParseError> {
         self.take()?;
         let mut matchers = Vec::new();
         while self.take_if(Kind::RightBrace)?.is_none() {
@@ -79,7 +79,7 @@ impl Parser<'_> {
     }
 
     /// `label="value"`, `"label"=~"value"`, or the name of the metric as a string.
-    fn matcher(&mut self) -> Result<Matcher, Mistake> {
+    fn matcher(&mut self) -> Result<Matcher, RawParseError> {
         let label = self.peek()?;
         let name = match label.kind {
             Kind::Identifier => label.text(self.text).to_owned(),
@@ -102,22 +102,22 @@ impl Parser<'_> {
         let span = label.span.to(value.span);
         let is_regex = matches!(op, MatchOp::Regex | MatchOp::NotRegex);
         if is_regex && !self.options.long_patterns {
-            check_length(&pattern).map_err(|message| Mistake::new(span, message))?;
+            check_length(&pattern).map_err(|message| RawParseError::new(span, message))?;
         }
         if is_regex {
-            self.need(self.pattern_bytes + working_bytes(&pattern), span)?;
+            self.reserve(self.pattern_bytes + working_bytes(&pattern), span)?;
         }
-        let matcher = Matcher::accepted(&name, op, &pattern).map_err(|message| Mistake::new(span, message))?;
+        let matcher = Matcher::accepted(&name, op, &pattern).map_err(|message| RawParseError::new(span, message))?;
         self.pattern_bytes += matcher.pattern_bytes();
         if self.pattern_bytes > PATTERN_BYTES {
             let limit = PATTERN_BYTES;
-            return Err(Mistake::new(span, format!("compiled regular expressions take more than {limit} bytes")));
+            return Err(RawParseError::new(span, format!("compiled regular expressions take more than {limit} bytes")));
         }
         Ok(matcher)
     }
 
     /// Parses a metric name and label set; also returns the end offset.
-    pub(super) fn metric(&mut self) -> Result<(Labels, usize), Mistake> {
+    pub(super) fn metric(&mut self) -> Result<(Labels, usize), RawParseError> {
         let mut labels = LabelsBuilder::new();
         let token = self.peek()?;
         let mut end = 0;
@@ -139,7 +139,7 @@ impl Parser<'_> {
         Ok((labels.build(), end))
     }
 
-    fn label_set(&mut self, labels: &mut LabelsBuilder) -> Result<(), Mistake> {
+    fn label_set(&mut self, labels: &mut LabelsBuilder) -> Result<(), RawParseError> {
         while self.take_if(Kind::RightBrace)?.is_none() {
             let label = self.peek()?;
             let name = match label.kind {

@@ -19,7 +19,7 @@ fn message(text: &str) -> String {
 }
 
 #[test]
-fn answers_every_case_of_prometheus() {
+fn passes_every_prometheus_parser_case() {
     let mut wrong = Vec::new();
     for case in cases("parse_cases.json") {
         let input = case["input"].as_str().unwrap();
@@ -59,9 +59,9 @@ fn every_query_of_the_corpus_parses_and_prints_back() {
         for (at, line) in lines.iter().enumerate() {
             let Some(query) = query_of(line) else { continue };
             seen += 1;
-            let place = format!("{}:{}", path.display(), at + 1);
+            let location = format!("{}:{}", path.display(), at + 1);
             match parse(query, ParseOptions::all()) {
-                Ok(ast) => prints_back(&ast, &place),
+                Ok(ast) => assert_round_trip(&ast, &location),
                 // Some queries are deliberately invalid.
                 Err(e) => {
                     let fails = line.starts_with("eval_fail")
@@ -69,7 +69,7 @@ fn every_query_of_the_corpus_parses_and_prints_back() {
                             .iter()
                             .take_while(|l| !l.trim().is_empty())
                             .any(|l| l.contains("expect fail"));
-                    assert!(fails, "{place}: {query}: {e}");
+                    assert!(fails, "{location}: {query}: {e}");
                 }
             }
         }
@@ -91,7 +91,7 @@ fn query_of(line: &str) -> Option<&str> {
     Some(rest)
 }
 
-fn prints_back(ast: &Ast, place: &str) {
+fn assert_round_trip(ast: &Ast, location: &str) {
     // The printer sorts matchers by their text.
     let mut ast = ast.clone();
     for node in &mut ast.nodes {
@@ -102,18 +102,19 @@ fn prints_back(ast: &Ast, place: &str) {
         }
     }
     let printed = ast.to_string();
-    let again = parse(&printed, ParseOptions::all()).unwrap_or_else(|e| panic!("{place}: {printed}: {e}"));
-    assert_eq!(again.to_string(), printed, "{place}");
-    assert_eq!(again.to_json(), ast.to_json(), "{place}: {printed}");
-    let pretty = parse(&ast.pretty(), ParseOptions::all()).unwrap_or_else(|e| panic!("{place}: {}: {e}", ast.pretty()));
-    assert_eq!(pretty.to_json(), ast.to_json(), "{place}: {}", ast.pretty());
+    let again = parse(&printed, ParseOptions::all()).unwrap_or_else(|e| panic!("{location}: {printed}: {e}"));
+    assert_eq!(again.to_string(), printed, "{location}");
+    assert_eq!(again.to_json(), ast.to_json(), "{location}: {printed}");
+    let pretty =
+        parse(&ast.pretty(), ParseOptions::all()).unwrap_or_else(|e| panic!("{location}: {}: {e}", ast.pretty()));
+    assert_eq!(pretty.to_json(), ast.to_json(), "{location}: {}", ast.pretty());
 }
 
 /// Found by fuzzing.
 #[test]
 fn odd_queries_print_back() {
     let query = "1 / -0h";
-    prints_back(&parse(query, ParseOptions::all()).unwrap(), query);
+    assert_round_trip(&parse(query, ParseOptions::all()).unwrap(), query);
 }
 
 #[test]
@@ -159,7 +160,7 @@ fn postfix_and_signs_bind_as_documented() {
 }
 
 #[test]
-fn nesting_of_any_depth_is_answered() {
+fn deep_nesting_does_not_overflow_the_stack() {
     let n = 20_000;
     for text in [
         format!("{}1{}", "(".repeat(n), ")".repeat(n)),
@@ -261,7 +262,7 @@ proptest! {
 
     #[test]
     fn printed_queries_parse_to_the_same_tree(query in vectors()) {
-        prints_back(&parse(&query, ParseOptions::all()).unwrap(), &query);
+        assert_round_trip(&parse(&query, ParseOptions::all()).unwrap(), &query);
     }
 
     #[test]
@@ -280,7 +281,7 @@ proptest! {
 }
 
 #[test]
-fn a_tree_that_grows_too_large_is_refused_where_that_is_known() {
+fn an_oversized_ast_is_rejected_early() {
     let text = vec!["m"; 10_000].join("+");
     let ast = parse(&text, ParseOptions::all()).unwrap();
     assert!(super::parse_within(&text, ParseOptions::all(), 4 * ast.heap_bytes(), &|_| true).is_ok());
@@ -302,26 +303,26 @@ fn compiled_patterns_of_a_text_are_bounded_together() {
 }
 
 #[test]
-fn a_text_asks_for_room_before_it_takes_it() {
+fn the_parser_reserves_memory_before_allocating() {
     use std::cell::Cell;
-    let asked = |text: &str, room: usize| {
-        let asked = Cell::new(0);
+    let requested = |text: &str, limit: usize| {
+        let requested = Cell::new(0);
         let admit = |bytes| {
-            asked.set(asked.get() + bytes);
-            asked.get() <= room
+            requested.set(requested.get() + bytes);
+            requested.get() <= limit
         };
         let parsed = parse_within(text, ParseOptions::all(), usize::MAX, &admit).map(drop);
-        (parsed.map_err(|e| e.message), asked.get())
+        (parsed.map_err(|e| e.message), requested.get())
     };
     let pattern = format!("m{{a=~\"{}\"}}", "x?".repeat(4000));
-    let (parsed, bytes) = asked(&pattern, usize::MAX);
+    let (parsed, bytes) = requested(&pattern, usize::MAX);
     assert!(parsed.is_ok() && bytes > 100 * pattern.len(), "{parsed:?} {bytes}");
-    assert!(asked(&pattern, bytes - 1).0.unwrap_err().contains("not enough memory"));
-    assert!(asked("m{a=~\"x\"}", usize::MAX).1 < 128 << 10);
+    assert!(requested(&pattern, bytes - 1).0.unwrap_err().contains("not enough memory"));
+    assert!(requested("m{a=~\"x\"}", usize::MAX).1 < 128 << 10);
     let list = format!("m{{a=~\"{}\"}}", "x|".repeat(4000));
-    assert!(asked(&list, usize::MAX).1 < bytes / 4, "a list is cheap");
+    assert!(requested(&list, usize::MAX).1 < bytes / 4, "a list is cheap");
     let sum = format!("1{}", "+1".repeat(10_000));
-    assert!(asked(&sum, usize::MAX).1 > 1 << 20, "nodes count too");
+    assert!(requested(&sum, usize::MAX).1 > 1 << 20, "nodes count too");
     // Over-long patterns are accepted only from other cluster nodes.
     let long = format!("m{{a=~\"{}\"}}", "x".repeat(2 << 20));
     assert!(message(&long).contains("too long: at most 262144 are allowed, or 1048576 for a list"));

@@ -34,24 +34,24 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
         invariance: invariant::analyse(ast),
         nodes: Vec::new(),
         requests: Vec::new(),
-        asked: HashMap::new(),
-        is_repeated: false,
+        request_indexes: HashMap::new(),
+        has_repeated_request: false,
         tasks: Vec::new(),
         built: Vec::new(),
     };
     builder.visit_maybe_once(ast.root, grid, builder.of(ast.root).hoist);
     while let Some(task) = builder.tasks.pop() {
         match task {
-            Task::Visit(id, grid) => builder.visit(id, grid),
-            Task::Build(id, grid) => builder.assemble(id, grid),
-            Task::Repeat(grid) => {
+            PlanTask::Visit(id, grid) => builder.visit(id, grid),
+            PlanTask::Build(id, grid) => builder.assemble(id, grid),
+            PlanTask::Repeat(grid) => {
                 let input = builder.pop();
                 let span = builder.nodes[input.0 as usize].span;
                 builder.push(Op::Repeat(input), grid, span);
             }
         }
     }
-    let (root, is_repeated) = (builder.pop(), builder.is_repeated);
+    let (root, has_repeated_request) = (builder.pop(), builder.has_repeated_request);
     let mut plan = Plan {
         nodes: builder.nodes,
         root,
@@ -64,16 +64,16 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     mark_streamed(&mut plan);
     totals::mark(&mut plan);
     // Common subexpressions that read no series are cheaper to evaluate than to detect.
-    if options.share && is_repeated {
+    if options.share && has_repeated_request {
         share::share(&mut plan);
     }
     plan
 }
 
 /// Deduplication key of a storage request: its matchers (regexes compared as text) and time range.
-type Asked = (Vec<(Arc<str>, MatchOp, Arc<str>)>, TimeRange);
+type RequestKey = (Vec<(Arc<str>, MatchOp, Arc<str>)>, TimeRange);
 
-enum Task {
+enum PlanTask {
     /// Plan an expression and its children.
     Visit(ExprId, StepGrid),
     /// Create the node; its inputs are already planned.
@@ -90,10 +90,10 @@ struct Builder<'a> {
     nodes: Vec<PlanNode>,
     requests: Vec<SelectRequest>,
     /// Index of each request in `requests`.
-    asked: HashMap<Asked, usize>,
+    request_indexes: HashMap<RequestKey, usize>,
     /// Whether any request occurs more than once.
-    is_repeated: bool,
-    tasks: Vec<Task>,
+    has_repeated_request: bool,
+    tasks: Vec<PlanTask>,
     built: Vec<NodeId>,
 }
 
@@ -117,10 +117,10 @@ impl Builder<'_> {
     /// Schedules an expression. If `once`, it is evaluated at the first step only and then repeated.
     fn visit_maybe_once(&mut self, id: ExprId, grid: StepGrid, once: bool) {
         if once && grid.start < grid.end {
-            self.tasks.push(Task::Repeat(grid));
-            self.tasks.push(Task::Visit(id, StepGrid { end: grid.start, ..grid }));
+            self.tasks.push(PlanTask::Repeat(grid));
+            self.tasks.push(PlanTask::Visit(id, StepGrid { end: grid.start, ..grid }));
         } else {
-            self.tasks.push(Task::Visit(id, grid));
+            self.tasks.push(PlanTask::Visit(id, grid));
         }
     }
 
@@ -130,28 +130,28 @@ impl Builder<'_> {
             Expr::Number { value, .. } => self.push(Op::Number(*value), grid, span),
             Expr::String(bytes) => self.push(Op::String(bytes.clone()), grid, span),
             Expr::Duration(_) => self.push(Op::Number(f64::NAN), grid, span),
-            Expr::Paren(inner) => self.tasks.push(Task::Visit(*inner, grid)),
-            Expr::Unary { negative: false, expr } => self.tasks.push(Task::Visit(*expr, grid)),
+            Expr::Paren(inner) => self.tasks.push(PlanTask::Visit(*inner, grid)),
+            Expr::Unary { negative: false, expr } => self.tasks.push(PlanTask::Visit(*expr, grid)),
             Expr::Vector(vs) => {
                 let pick = if vs.smoothed { Pick::Smoothed } else { Pick::Value };
                 self.select(vs, grid, span, pick);
             }
             Expr::Unary { expr, .. } => {
-                self.tasks.push(Task::Build(id, grid));
-                self.tasks.push(Task::Visit(*expr, grid));
+                self.tasks.push(PlanTask::Build(id, grid));
+                self.tasks.push(PlanTask::Visit(*expr, grid));
             }
             Expr::Binary(b) => self.visit_binary(id, b, grid),
             Expr::Aggregate(a) => {
-                self.tasks.push(Task::Build(id, grid));
-                self.tasks.push(Task::Visit(self.ast.unwrap_parens(a.expr), grid));
+                self.tasks.push(PlanTask::Build(id, grid));
+                self.tasks.push(PlanTask::Visit(self.ast.unwrap_parens(a.expr), grid));
                 if let Some(param) = a.param {
-                    self.tasks.push(Task::Visit(self.ast.unwrap_parens(param), grid));
+                    self.tasks.push(PlanTask::Visit(self.ast.unwrap_parens(param), grid));
                 }
             }
             Expr::Call(_) => self.visit_call(id, grid),
-            Expr::Matrix(_) => self.tasks.push(Task::Build(id, grid)),
+            Expr::Matrix(_) => self.tasks.push(PlanTask::Build(id, grid)),
             Expr::Subquery(sub) => {
-                self.tasks.push(Task::Build(id, grid));
+                self.tasks.push(PlanTask::Build(id, grid));
                 self.visit_subquery(sub, grid);
             }
         }
@@ -159,7 +159,7 @@ impl Builder<'_> {
 
     fn visit_binary(&mut self, id: ExprId, b: &Binary, grid: StepGrid) {
         let whole = self.of(id).invariant;
-        self.tasks.push(Task::Build(id, grid));
+        self.tasks.push(PlanTask::Build(id, grid));
         for side in [b.rhs, b.lhs] {
             self.visit_maybe_once(side, grid, !whole && self.of(side).hoist);
         }
@@ -192,7 +192,7 @@ impl Builder<'_> {
             return self.select(vs, grid, span, pick);
         }
         let whole = self.of(id).invariant;
-        self.tasks.push(Task::Build(id, grid));
+        self.tasks.push(PlanTask::Build(id, grid));
         // The second argument of `info` is not evaluated; it only selects the info series.
         let args = if call.function.id == FunctionName::Info { &call.args[..1] } else { &call.args[..] };
         for arg in args.iter().rev() {
@@ -251,9 +251,9 @@ impl Builder<'_> {
         let glances = (newest || length < windows.grid.step).then_some(glances);
         let conditions = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
-        let number = match self.asked.entry((conditions, range)) {
+        let number = match self.request_indexes.entry((conditions, range)) {
             Entry::Occupied(known) => {
-                self.is_repeated = true;
+                self.has_repeated_request = true;
                 *known.get()
             }
             Entry::Vacant(free) => {
@@ -341,16 +341,16 @@ impl Builder<'_> {
         let shift = first_shift(ast, args[0]);
         let matchers = args.get(1).and_then(|a| ast.selector(ast.unwrap_parens(*a))).map(|vs| vs.matchers.clone());
         let matchers = matchers.unwrap_or_default();
-        let mut wanted = matchers.clone();
+        let mut info_matchers = matchers.clone();
         let mut names = matchers.iter().filter(|m| *m.name == *METRIC_NAME).peekable();
         if names.peek().is_none() {
-            wanted.push(Matcher::equal(METRIC_NAME, TARGET_INFO));
+            info_matchers.push(Matcher::equal(METRIC_NAME, TARGET_INFO));
         } else if names.all(|m| m.op.is_negative()) {
             // If all name matchers are negative, select the remaining info metrics rather than all metrics.
-            wanted.extend(Matcher::new(METRIC_NAME, MatchOp::Regex, INFO_METRICS));
+            info_matchers.extend(Matcher::new(METRIC_NAME, MatchOp::Regex, INFO_METRICS));
         }
         let windows = self.windows(&shift, grid, self.options.lookback);
-        let request = self.request(&wanted, &shift, &windows, true);
+        let request = self.request(&info_matchers, &shift, &windows, true);
         self.push(Op::Select { request, windows, pick: Pick::InfoTimestamp }, grid, ast.span(args[0]));
         Op::Info { input, info: self.pop(), matchers }
     }

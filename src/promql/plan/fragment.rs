@@ -34,7 +34,7 @@ impl Plan {
             if let Op::Aggregate { op, input, param: None, .. } = &node.op
                 && op.merges()
                 && let Some((leaf, request)) = self.leaf(*input)
-                && (begin..at).map(NodeId).all(|id| !shared.contains(&id) && self.is_own(id, leaf))
+                && (begin..at).map(NodeId).all(|id| !shared.contains(&id) && self.belongs_to_fragment(id, leaf))
             {
                 found.push(Fragment { begin: NodeId(begin), node: NodeId(at), request });
             }
@@ -64,7 +64,7 @@ impl Plan {
     }
 
     /// Whether node `id` belongs to the pipeline that starts at `leaf`, or is a scalar that needs no storage.
-    fn is_own(&self, id: NodeId, leaf: NodeId) -> bool {
+    fn belongs_to_fragment(&self, id: NodeId, leaf: NodeId) -> bool {
         let node = self.node(id);
         match &node.op {
             _ if id == leaf => true,
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_other_series_is_none() {
+    fn expressions_that_need_other_series_are_not_fragments() {
         for query in [
             "a",
             "topk(1, a)",

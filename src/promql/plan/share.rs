@@ -36,7 +36,7 @@ pub(super) fn share(plan: &mut Plan) {
 struct Sharing {
     nodes: Vec<PlanNode>,
     /// The subtree start and equivalence class of each node.
-    parts: Vec<Part>,
+    subtrees: Vec<Subtree>,
     classes: HashMap<Box<[u8]>, u32>,
     /// The first materialised node of each class.
     first: Vec<Option<NodeId>>,
@@ -44,7 +44,7 @@ struct Sharing {
 }
 
 #[derive(Clone, Copy)]
-struct Part {
+struct Subtree {
     begin: u32,
     class: u32,
 }
@@ -53,7 +53,7 @@ impl Sharing {
     fn push(&mut self, node: PlanNode) -> NodeId {
         let at = self.nodes.len() as u32;
         let mut begin = at;
-        node.op.inputs(|input, _| begin = begin.min(self.parts[input.0 as usize].begin));
+        node.op.inputs(|input, _| begin = begin.min(self.subtrees[input.0 as usize].begin));
         let class = self.class_of(&node);
         let has_value = !node.streamed && !matches!(node.op, Op::Number(_) | Op::String(_) | Op::Time);
         match &mut self.first[class as usize] {
@@ -61,7 +61,7 @@ impl Sharing {
                 let same = PlanNode { op: Op::Same(*of), streamed: false, ..node };
                 // A subtree is contiguous and ends with its root, so truncating removes exactly the duplicate.
                 self.nodes.truncate(begin as usize);
-                self.parts.truncate(begin as usize);
+                self.subtrees.truncate(begin as usize);
                 self.nodes.push(same);
             }
             first => {
@@ -71,14 +71,14 @@ impl Sharing {
                 self.nodes.push(node);
             }
         }
-        self.parts.push(Part { begin, class });
+        self.subtrees.push(Subtree { begin, class });
         NodeId(self.nodes.len() as u32 - 1)
     }
 
     fn class_of(&mut self, node: &PlanNode) -> u32 {
-        let mut key = Key { bytes: std::mem::take(&mut self.key), begin: node.span.start };
+        let mut key = PlanNodeKey { bytes: std::mem::take(&mut self.key), begin: node.span.start };
         key.bytes.clear();
-        key.node(node, |input| (self.parts[input.0 as usize].class, self.nodes[input.0 as usize].span));
+        key.node(node, |input| (self.subtrees[input.0 as usize].class, self.nodes[input.0 as usize].span));
         self.key = key.bytes;
         if let Some(class) = self.classes.get(&*self.key) {
             return *class;
@@ -98,7 +98,7 @@ impl Sharing {
             }
         }
         let of =
-            |(root, again): (NodeId, u32)| Shared { begin: NodeId(self.parts[root.0 as usize].begin), root, again };
+            |(root, again): (NodeId, u32)| Shared { begin: NodeId(self.subtrees[root.0 as usize].begin), root, again };
         let mut shared: Vec<Shared> = uses.into_iter().map(of).collect();
         shared.sort_by_key(|s| (s.begin, std::cmp::Reverse(s.root)));
         shared
@@ -106,13 +106,13 @@ impl Sharing {
 }
 
 /// Serialises a node for equality checks. Patterns name every field, so adding one causes a compile error here.
-struct Key {
+struct PlanNodeKey {
     bytes: Vec<u8>,
     /// Start of the node's span; all spans are encoded relative to it.
     begin: u32,
 }
 
-impl Key {
+impl PlanNodeKey {
     fn node(&mut self, node: &PlanNode, class_of: impl Fn(NodeId) -> (u32, Span)) {
         let PlanNode { op, grid, span, streamed: _ } = node;
         self.span(*span);
@@ -284,13 +284,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_streamed_shares_its_request_only() {
+    fn streamed_nodes_share_only_their_request() {
         assert_eq!(shape("sum(rate(a[5m])) / count(rate(a[5m]))"), (1, vec![]));
         assert_eq!(shape("rate(a[5m]) / on () group_left () sum(rate(a[5m]))"), (1, vec![]));
     }
 
     #[test]
-    fn what_looks_alike_is_not_confused() {
+    fn similar_subexpressions_are_not_shared() {
         for (query, requests) in [
             ("a + a offset 5m", 2),
             ("a @ 100 + a", 2),

@@ -11,7 +11,7 @@ use crate::promql::signature::FunctionName;
 
 /// The parts of a node's histograms that its ancestors read.
 #[derive(Clone, Copy, Default)]
-struct Wanted {
+struct HistogramUsage {
     /// Count or sum.
     totals: bool,
     buckets: bool,
@@ -19,10 +19,10 @@ struct Wanted {
 
 /// Marks the selectors that need only count and sum.
 pub(super) fn mark(plan: &mut Plan) {
-    let mut wanted = vec![Wanted::default(); plan.nodes.len()];
+    let mut usage = vec![HistogramUsage::default(); plan.nodes.len()];
     // Consumers follow their inputs, so reverse order walks from the root down.
     for i in (0..plan.nodes.len()).rev() {
-        let of_this = wanted[i];
+        let of_this = usage[i];
         let op = &mut plan.nodes[i].op;
         let enough = of_this.totals && !of_this.buckets;
         match op {
@@ -30,18 +30,20 @@ pub(super) fn mark(plan: &mut Plan) {
             Op::RangeCall { range, .. } if enough => range.totals = matches!(range.input, RangeInput::Stored(_)),
             _ => {}
         }
-        let of_inputs =
-            Wanted { totals: of_this.totals || wants_totals(op), buckets: of_this.buckets || wants_buckets(op) };
-        op.inputs(|input, _| wanted[input.0 as usize] = of_inputs);
+        let of_inputs = HistogramUsage {
+            totals: of_this.totals || reads_totals(op),
+            buckets: of_this.buckets || reads_buckets(op),
+        };
+        op.inputs(|input, _| usage[input.0 as usize] = of_inputs);
     }
 }
 
-fn wants_totals(op: &Op) -> bool {
+fn reads_totals(op: &Op) -> bool {
     use FunctionName as F;
     matches!(op, Op::Call { function: F::HistogramCount | F::HistogramSum | F::HistogramAvg, .. })
 }
 
-fn wants_buckets(op: &Op) -> bool {
+fn reads_buckets(op: &Op) -> bool {
     use FunctionName as F;
     match op {
         Op::Call { function, .. } => matches!(
@@ -81,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_are_left_out_only_where_nobody_looks_at_them() {
+    fn buckets_are_dropped_only_if_unused() {
         for (query, want) in [
             ("h", vec![false]),
             ("histogram_count(h)", vec![true]),

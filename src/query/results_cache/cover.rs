@@ -5,34 +5,34 @@
 //!
 //! *Not here:* which extents are usable (`query::results_cache`).
 
-use super::extent::Steps;
+use super::extent::StepRange;
 
 /// Maximum runs evaluated separately: each selects its series and reads its windows again.
-const MOST_GAPS: usize = 3;
+const MAX_GAPS: usize = 3;
 
 /// Consecutive steps with the same origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Run {
-    pub steps: Steps,
+pub struct StepRun {
+    pub steps: StepRange,
     /// Index of the extent that holds the steps; `None` if they must be evaluated.
     pub from: Option<usize>,
 }
 
 /// Steps of an extent that may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Usable {
+pub struct UsableSteps {
     /// Index of the extent.
     pub extent: usize,
-    pub steps: Steps,
+    pub steps: StepRange,
     /// Whether the steps must be used all together or not at all.
-    pub whole: bool,
+    pub indivisible: bool,
 }
 
 /// Divides `requested`, which has at least two steps, into runs.
-pub fn cover(asked: Steps, usable: &[Usable]) -> Vec<Run> {
-    let mut runs = sweep(asked, usable);
+pub fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
+    let mut runs = sweep(requested, usable);
     widen(&mut runs, usable);
-    if runs.iter().filter(|run| run.from.is_none()).count() > MOST_GAPS {
+    if runs.iter().filter(|run| run.from.is_none()).count() > MAX_GAPS {
         let longest = runs.iter().filter(|run| run.from.is_some()).map(|run| run.steps.count()).max();
         let mut kept = false;
         for run in &mut runs {
@@ -46,39 +46,39 @@ pub fn cover(asked: Steps, usable: &[Usable]) -> Vec<Run> {
 }
 
 /// Covers the steps greedily from the first, always with the extent that reaches farthest.
-fn sweep(asked: Steps, usable: &[Usable]) -> Vec<Run> {
-    let (mut runs, mut next) = (Vec::new(), asked.first);
-    let offers = |u: &&Usable, step: i64| {
-        let steps = u.steps.clip(asked);
-        steps.first <= step && step <= steps.last && (!u.whole || u.steps.first == step && u.steps == steps)
+fn sweep(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
+    let (mut runs, mut next) = (Vec::new(), requested.first);
+    let offers = |u: &&UsableSteps, step: i64| {
+        let steps = u.steps.clip(requested);
+        steps.first <= step && step <= steps.last && (!u.indivisible || u.steps.first == step && u.steps == steps)
     };
-    while next <= asked.last {
+    while next <= requested.last {
         let best = usable.iter().filter(|u| offers(u, next)).max_by_key(|u| u.steps.last);
         let (last, from) = match best {
-            Some(best) => (best.steps.last.min(asked.last), Some(best.extent)),
+            Some(best) => (best.steps.last.min(requested.last), Some(best.extent)),
             None => {
-                let later = usable.iter().map(|u| u.steps).filter(|s| s.first > next && !s.clip(asked).is_empty());
-                let last = later.map(|s| s.first - 1).min().unwrap_or(asked.last);
-                (last.min(asked.last), None)
+                let later = usable.iter().map(|u| u.steps).filter(|s| s.first > next && !s.clip(requested).is_empty());
+                let last = later.map(|s| s.first - 1).min().unwrap_or(requested.last);
+                (last.min(requested.last), None)
             }
         };
-        runs.push(Run { steps: Steps { first: next, last }, from });
+        runs.push(StepRun { steps: StepRange { first: next, last }, from });
         next = last + 1;
     }
     runs
 }
 
 /// Widens every single-step gap at the expense of a neighbouring run.
-fn widen(runs: &mut Vec<Run>, usable: &[Usable]) {
+fn widen(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
     join_gaps(runs);
-    let whole = |run: &Run| usable.iter().any(|u| run.from == Some(u.extent) && u.whole);
+    let indivisible = |run: &StepRun| usable.iter().any(|u| run.from == Some(u.extent) && u.indivisible);
     for i in 0..runs.len() {
         if runs[i].from.is_some() || runs[i].steps.count() != 1 {
             continue;
         }
         let neighbour = if i > 0 { i - 1 } else { 1 };
         let Some(given) = runs.get(neighbour).copied() else { continue };
-        if whole(&given) || given.steps.count() == 1 {
+        if indivisible(&given) || given.steps.count() == 1 {
             runs[neighbour].from = None;
         } else if neighbour < i {
             runs[neighbour].steps.last -= 1;
@@ -92,7 +92,7 @@ fn widen(runs: &mut Vec<Run>, usable: &[Usable]) {
 }
 
 /// Merges adjacent gaps.
-fn join_gaps(runs: &mut Vec<Run>) {
+fn join_gaps(runs: &mut Vec<StepRun>) {
     runs.dedup_by(|next, kept| {
         let both = next.from.is_none() && kept.from.is_none();
         if both {
@@ -108,21 +108,21 @@ mod tests {
 
     use super::*;
 
-    fn steps(first: i64, last: i64) -> Steps {
-        Steps { first, last }
+    fn steps(first: i64, last: i64) -> StepRange {
+        StepRange { first, last }
     }
 
-    fn part(extent: usize, first: i64, last: i64) -> Usable {
-        Usable { extent, steps: steps(first, last), whole: false }
+    fn part(extent: usize, first: i64, last: i64) -> UsableSteps {
+        UsableSteps { extent, steps: steps(first, last), indivisible: false }
     }
 
-    fn covered(asked: (i64, i64), usable: &[Usable]) -> Vec<(i64, i64, Option<usize>)> {
-        let runs = cover(steps(asked.0, asked.1), usable);
+    fn covered(requested: (i64, i64), usable: &[UsableSteps]) -> Vec<(i64, i64, Option<usize>)> {
+        let runs = cover(steps(requested.0, requested.1), usable);
         runs.into_iter().map(|run| (run.steps.first, run.steps.last, run.from)).collect()
     }
 
     #[test]
-    fn what_is_there_is_taken_and_the_rest_evaluated() {
+    fn cached_steps_are_used_and_the_rest_evaluated() {
         assert_eq!(covered((0, 9), &[]), [(0, 9, None)]);
         assert_eq!(covered((0, 9), &[part(0, -5, 20)]), [(0, 9, Some(0))]);
         assert_eq!(covered((0, 9), &[part(0, -5, 4)]), [(0, 4, Some(0)), (5, 9, None)]);
@@ -141,34 +141,34 @@ mod tests {
 
     #[test]
     fn annotated_extents_are_taken_whole_or_not_at_all() {
-        let whole = |first, last| Usable { whole: true, ..part(0, first, last) };
-        assert_eq!(covered((0, 9), &[whole(0, 5)]), [(0, 5, Some(0)), (6, 9, None)]);
-        assert_eq!(covered((0, 9), &[whole(-1, 5)]), [(0, 9, None)]);
-        assert_eq!(covered((0, 9), &[whole(0, 8)]), [(0, 9, None)], "the gap would need its last step");
-        assert_eq!(covered((0, 9), &[whole(3, 9), part(1, 0, 4)]), [(0, 4, Some(1)), (5, 9, None)]);
+        let indivisible = |first, last| UsableSteps { indivisible: true, ..part(0, first, last) };
+        assert_eq!(covered((0, 9), &[indivisible(0, 5)]), [(0, 5, Some(0)), (6, 9, None)]);
+        assert_eq!(covered((0, 9), &[indivisible(-1, 5)]), [(0, 9, None)]);
+        assert_eq!(covered((0, 9), &[indivisible(0, 8)]), [(0, 9, None)], "the gap would need its last step");
+        assert_eq!(covered((0, 9), &[indivisible(3, 9), part(1, 0, 4)]), [(0, 4, Some(1)), (5, 9, None)]);
     }
 
     #[test]
-    fn of_many_pieces_only_the_longest_is_worth_it() {
+    fn with_too_many_gaps_only_the_longest_extent_is_used() {
         let pieces = [part(0, 2, 3), part(1, 6, 9), part(2, 12, 13), part(3, 16, 17)];
         assert_eq!(covered((0, 19), &pieces), [(0, 5, None), (6, 9, Some(1)), (10, 19, None)]);
     }
 
     proptest! {
         #[test]
-        fn runs_cover_what_is_asked_and_lie_in_their_extents(
+        fn runs_cover_the_request_and_lie_in_their_extents(
             ranges in prop::collection::vec((-5i64..40, 0i64..20, any::<bool>()), 0..8),
             (first, count) in (0i64..10, 2i64..30),
         ) {
-            let asked = steps(first, first + count - 1);
-            let of = |(extent, (first, len, whole)): (usize, (i64, i64, bool))| Usable {
+            let requested = steps(first, first + count - 1);
+            let of = |(extent, (first, len, indivisible)): (usize, (i64, i64, bool))| UsableSteps {
                 extent,
                 steps: steps(first, first + len),
-                whole,
+                indivisible,
             };
-            let usable: Vec<Usable> = ranges.into_iter().enumerate().map(of).collect();
-            let runs = cover(asked, &usable);
-            let mut next = asked.first;
+            let usable: Vec<UsableSteps> = ranges.into_iter().enumerate().map(of).collect();
+            let runs = cover(requested, &usable);
+            let mut next = requested.first;
             for run in &runs {
                 prop_assert_eq!(run.steps.first, next);
                 prop_assert!(!run.steps.is_empty());
@@ -176,13 +176,13 @@ mod tests {
                     None => prop_assert!(run.steps.count() >= 2),
                     Some(from) => {
                         prop_assert!(usable[from].steps.contains(run.steps));
-                        prop_assert!(!usable[from].whole || usable[from].steps == run.steps);
+                        prop_assert!(!usable[from].indivisible || usable[from].steps == run.steps);
                     }
                 }
                 next = run.steps.last + 1;
             }
-            prop_assert_eq!(next, asked.last + 1);
-            prop_assert!(runs.iter().filter(|run| run.from.is_none()).count() <= MOST_GAPS);
+            prop_assert_eq!(next, requested.last + 1);
+            prop_assert!(runs.iter().filter(|run| run.from.is_none()).count() <= MAX_GAPS);
             prop_assert!(runs.windows(2).all(|two| two[0].from.is_some() || two[1].from.is_some()));
         }
     }

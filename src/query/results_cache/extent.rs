@@ -13,14 +13,14 @@ use crate::promql::exec::result::RangeSeries;
 
 /// The evaluation times shared by queries with the same step width and phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Raster {
+pub struct StepAlignment {
     /// Step width in milliseconds; positive.
     pub step: i64,
     /// Time of step 0, in `0..step`.
     pub phase: i64,
 }
 
-impl Raster {
+impl StepAlignment {
     pub fn of(grid: StepGrid) -> Self {
         Self { step: grid.step, phase: grid.start.rem_euclid(grid.step) }
     }
@@ -35,26 +35,26 @@ impl Raster {
         self.phase.saturating_add(number.saturating_mul(self.step))
     }
 
-    pub fn grid(&self, steps: Steps) -> StepGrid {
+    pub fn grid(&self, steps: StepRange) -> StepGrid {
         StepGrid { start: self.time(steps.first), end: self.time(steps.last), step: self.step }
     }
 
     /// Converts a non-empty grid to step numbers.
-    pub fn steps(&self, grid: StepGrid) -> Steps {
+    pub fn steps(&self, grid: StepGrid) -> StepRange {
         let first = self.number(grid.start);
-        Steps { first, last: first + grid.len() as i64 - 1 }
+        StepRange { first, last: first + grid.len() as i64 - 1 }
     }
 }
 
 /// An inclusive range of step numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Steps {
+pub struct StepRange {
     pub first: i64,
     /// Less than `first` if the range is empty.
     pub last: i64,
 }
 
-impl Steps {
+impl StepRange {
     pub fn count(&self) -> usize {
         usize::try_from(self.last.saturating_sub(self.first).saturating_add(1)).unwrap_or(0)
     }
@@ -80,7 +80,7 @@ impl Steps {
 
 /// Annotations, with the exact query text that their positions refer to.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Said {
+pub struct ExtentAnnotations {
     pub annotations: Annotations,
     pub text: Arc<str>,
 }
@@ -88,18 +88,19 @@ pub struct Said {
 /// The results of consecutive finished steps.
 #[derive(Debug)]
 pub struct Extent {
-    pub steps: Steps,
+    pub steps: StepRange,
     pub series: Vec<RangeSeries>,
     /// Annotations of the extent as a whole; they cannot be attributed to single steps.
-    pub said: Option<Said>,
+    pub annotated: Option<ExtentAnnotations>,
 }
 
 impl Extent {
     /// Inline size plus heap bytes.
     pub fn bytes(&self) -> usize {
         // Annotations are a few short strings with positions; 200 bytes each is generous.
-        let said = self.said.as_ref().map_or(0, |said| said.text.len() + 200 * said.annotations.len());
-        size_of::<Self>() + said + self.series.iter().map(bytes_of).sum::<usize>()
+        let annotated =
+            self.annotated.as_ref().map_or(0, |annotated| annotated.text.len() + 200 * annotated.annotations.len());
+        size_of::<Self>() + annotated + self.series.iter().map(bytes_of).sum::<usize>()
     }
 }
 
@@ -110,14 +111,14 @@ fn bytes_of(s: &RangeSeries) -> usize {
 
 /// A view of series restricted to a time range.
 #[derive(Debug, Clone, Copy)]
-pub struct Part<'a> {
+pub struct SeriesSlice<'a> {
     /// Sorted by labels.
     pub series: &'a [RangeSeries],
     /// Times of the first and last step.
     pub times: (i64, i64),
 }
 
-impl<'a> Part<'a> {
+impl<'a> SeriesSlice<'a> {
     fn within<T>(&self, samples: &'a [(i64, T)]) -> &'a [(i64, T)] {
         let from = samples.partition_point(|(t, _)| *t < self.times.0);
         let to = samples.partition_point(|(t, _)| *t <= self.times.1);
@@ -135,14 +136,14 @@ impl<'a> Part<'a> {
 }
 
 /// Concatenates the series of slices that are consecutive in time.
-pub fn join(parts: &[Part<'_>]) -> Vec<RangeSeries> {
+pub fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
     let mut at = vec![0; parts.len()];
     let mut out = Vec::with_capacity(parts.iter().map(|p| p.series.len()).max().unwrap_or(0));
     loop {
         let heads = parts.iter().zip(&at).filter_map(|(part, at)| part.series.get(*at));
         let Some(labels) = heads.map(|s| &s.labels).min() else { return out };
         let mut one = RangeSeries { labels: labels.clone(), ..RangeSeries::default() };
-        let of_it = |part: &Part<'_>, at: usize| part.series.get(at).is_some_and(|s| s.labels == one.labels);
+        let of_it = |part: &SeriesSlice<'_>, at: usize| part.series.get(at).is_some_and(|s| s.labels == one.labels);
         let members: Vec<usize> = (0..parts.len()).filter(|i| of_it(&parts[*i], at[*i])).collect();
         let slices = members.iter().map(|i| (&parts[*i], &parts[*i].series[at[*i]]));
         one.floats.reserve_exact(slices.clone().map(|(part, s)| part.within(&s.floats).len()).sum());
@@ -170,17 +171,20 @@ mod tests {
     #[test]
     fn steps_have_the_same_numbers_whatever_the_range() {
         let grid = StepGrid { start: -25, end: 17, step: 10 };
-        let raster = Raster::of(grid);
-        assert_eq!(raster, Raster { step: 10, phase: 5 });
-        assert_eq!(raster.steps(grid), Steps { first: -3, last: 1 });
-        assert_eq!(raster.grid(Steps { first: -3, last: 1 }), StepGrid { end: 15, ..grid });
-        assert_eq!((raster.number(14), raster.number(15), raster.number(i64::MIN)), (0, 1, i64::MIN.div_euclid(10)));
-        assert_eq!(raster.time(-3), -25);
+        let alignment = StepAlignment::of(grid);
+        assert_eq!(alignment, StepAlignment { step: 10, phase: 5 });
+        assert_eq!(alignment.steps(grid), StepRange { first: -3, last: 1 });
+        assert_eq!(alignment.grid(StepRange { first: -3, last: 1 }), StepGrid { end: 15, ..grid });
+        assert_eq!(
+            (alignment.number(14), alignment.number(15), alignment.number(i64::MIN)),
+            (0, 1, i64::MIN.div_euclid(10))
+        );
+        assert_eq!(alignment.time(-3), -25);
     }
 
     #[test]
     fn steps_touch_where_none_is_missing() {
-        let at = |first, last| Steps { first, last };
+        let at = |first, last| StepRange { first, last };
         assert!(at(0, 4).touches(at(5, 9)) && at(5, 9).touches(at(0, 4)) && at(0, 9).touches(at(3, 4)));
         assert!(!at(0, 4).touches(at(6, 9)) && !at(6, 9).touches(at(0, 4)));
         assert!(at(0, 9).contains(at(0, 9)) && !at(0, 9).contains(at(5, 10)));
@@ -191,7 +195,7 @@ mod tests {
     fn parts_are_joined_by_labels_and_only_within_their_times() {
         let (early, late) =
             ([series("x", &[0, 10, 20]), series("z", &[10])], [series("x", &[20, 30]), series("y", &[40])]);
-        let parts = [Part { series: &early, times: (5, 15) }, Part { series: &late, times: (20, 30) }];
+        let parts = [SeriesSlice { series: &early, times: (5, 15) }, SeriesSlice { series: &late, times: (20, 30) }];
         assert_eq!(join(&parts), [series("x", &[10, 20, 30]), series("z", &[10])]);
         assert_eq!(parts[0].bytes(), 2 * size_of::<RangeSeries>() + 2 * 16);
         assert_eq!(join(&[]), []);

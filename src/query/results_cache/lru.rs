@@ -17,13 +17,13 @@ pub struct Lru<K, V> {
     bytes: usize,
     /// Logical clock, incremented on every use.
     clock: u64,
-    entries: HashMap<Arc<K>, Slot<V>>,
+    entries: HashMap<Arc<K>, LruEntry<V>>,
     /// Keys ordered by last use.
     used: BTreeMap<u64, Arc<K>>,
 }
 
 #[derive(Debug)]
-struct Slot<V> {
+struct LruEntry<V> {
     value: V,
     bytes: usize,
     used: u64,
@@ -66,23 +66,23 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
     /// lock, and the number of evictions. The replaced value comes first, then the evicted ones, least recently used
     /// first.
     pub fn insert(&mut self, key: K, value: V, bytes: usize) -> (Vec<V>, u64) {
-        let mut gone: Vec<V> = self.remove(&key).into_iter().collect();
+        let mut removed: Vec<V> = self.remove(&key).into_iter().collect();
         let bytes = bytes + ENTRY_BYTES;
         if bytes > self.capacity {
-            return (gone, 0);
+            return (removed, 0);
         }
         let mut evicted = 0;
         while self.bytes + bytes > self.capacity {
             let Some((_, oldest)) = self.used.first_key_value() else { break };
             let oldest = Arc::clone(oldest);
-            gone.extend(self.remove(&oldest));
+            removed.extend(self.remove(&oldest));
             evicted += 1;
         }
         let key = Arc::new(key);
         self.bytes += bytes;
-        self.entries.insert(Arc::clone(&key), Slot { value, bytes, used: 0 });
+        self.entries.insert(Arc::clone(&key), LruEntry { value, bytes, used: 0 });
         self.touch(key);
-        (gone, evicted)
+        (removed, evicted)
     }
 
     fn remove(&mut self, key: &K) -> Option<V> {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_used_for_longest_goes_first() {
+    fn the_least_recently_used_entry_is_evicted_first() {
         let mut lru = Lru::new(3 * (ENTRY_BYTES + 10));
         for (key, value) in [("a", 1), ("b", 2), ("c", 3)] {
             assert_eq!(lru.insert(key, value, 10), (vec![], 0));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_the_place_of_its_predecessor() {
+    fn insert_replaces_an_existing_entry() {
         let mut lru = Lru::new(1000);
         lru.insert("a", 1, 10);
         assert_eq!(lru.insert("a", 2, 20), (vec![1], 0));

@@ -79,7 +79,7 @@ impl Cluster {
 
 /// tokio allows a task 128 channel sends per poll, but a node may lead more groups than that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn heartbeats_of_many_groups_all_leave() {
+async fn all_of_many_groups_send_heartbeats() {
     let router: Arc<Router> = Arc::default();
     let members: BTreeMap<_, _> = (1..=2).map(|n| (ReplicaId(n), Peer { node: NodeId(n) })).collect();
     let mut hosts = Vec::new();
@@ -103,7 +103,8 @@ async fn heartbeats_of_many_groups_all_leave() {
     };
     tokio::time::timeout(Duration::from_secs(30), until(Group::is_leader)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let is_heard = |group: &Group| group.silent_for().values().flatten().all(|silent| *silent < Duration::from_secs(1));
+    let is_heard =
+        |group: &Group| group.time_since_response().values().flatten().all(|silent| *silent < Duration::from_secs(1));
     tokio::time::timeout(Duration::from_secs(30), until(is_heard)).await.unwrap();
     for host in hosts {
         host.shutdown().await;
@@ -164,7 +165,7 @@ async fn a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_for_long_gets_a_snapshot() {
+async fn replica_gets_a_snapshot_after_a_long_outage() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let away = (1..=3).find(|n| *n != leader).unwrap();

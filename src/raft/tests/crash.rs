@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::raft::frame::{BatchBuf, Head, Kind};
-use crate::raft::log::{Log, Shared};
+use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
+use crate::raft::log::{Log, LogContext};
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Payload, Vote};
-use crate::raft::writer::{Done, WriterOptions};
+use crate::raft::writer::{WriteCallback, WriterOptions};
 
 const OPTIONS: WriterOptions =
     WriterOptions { segment_bytes: 700, log_bytes: u64::MAX, cache_bytes: 200, recycle: true };
 
 fn open(disk: &SimDisk) -> Result<Arc<Log>, RaftError> {
-    Log::open(Arc::new(disk.clone()), PathBuf::from("/log"), OPTIONS, Shared::new(clock(), metrics()))
+    Log::open(Arc::new(disk.clone()), PathBuf::from("/log"), OPTIONS, LogContext::new(clock(), metrics()))
 }
 
 fn id(term: u64, index: u64) -> LogId {
@@ -31,11 +31,11 @@ struct Expected {
     /// Entries by index that were acknowledged, from the oldest not purged.
     acked: BTreeMap<u64, Entry>,
     /// Everything ever appended.
-    asked: Vec<Entry>,
+    appended: Vec<Entry>,
     vote: Option<u64>,
-    asked_vote: Option<u64>,
+    requested_vote: Option<u64>,
     purged: Option<u64>,
-    asked_purged: Option<u64>,
+    requested_purge: Option<u64>,
 }
 
 /// Runs a mix of operations on two groups until the disk fails.
@@ -46,7 +46,7 @@ async fn work(log: &Arc<Log>, seen: &mut [Expected; 2]) -> io::Result<()> {
                 Some(group) => group,
                 None => log.create_group(GroupId(which as u64), 1).await?,
             };
-            seen.asked_vote = Some(term);
+            seen.requested_vote = Some(term);
             log.save_vote(&group, Vote::new(term, 1)).await?;
             seen.vote = Some(term);
 
@@ -60,22 +60,22 @@ async fn work(log: &Arc<Log>, seen: &mut [Expected; 2]) -> io::Result<()> {
             }
             for index in from..from + 4 {
                 let new = entry(term, index);
-                seen.asked.push(new.clone());
-                let (tell, told) = tokio::sync::oneshot::channel();
-                log.append(&group, vec![new.clone()], Done::Waiter(tell))?;
+                seen.appended.push(new.clone());
+                let (sender, receiver) = tokio::sync::oneshot::channel();
+                log.append(&group, vec![new.clone()], WriteCallback::Waiter(sender))?;
                 Log::save_committed(&group, index.checked_sub(2).map(|i| id(term, i)).filter(|i| i.index() >= from));
-                told.await.map_err(io::Error::other)??;
+                receiver.await.map_err(io::Error::other)??;
                 seen.acked.insert(index, new);
             }
             // The first group is carried over from old segments, which its next commit deletes.
             if which == 0 {
-                let old = log.shared.extent().newest - 1;
+                let old = log.shared.usage().newest - 1;
                 while log.carry_over(&group, old, u64::MAX).await? > 0 {}
             }
             // The second group is slower to purge: it pins segments.
             if term as usize > which {
                 let upto = from;
-                seen.asked_purged = Some(upto);
+                seen.requested_purge = Some(upto);
                 log.purge(&group, id(term, upto))?;
                 seen.acked.retain(|index, _| *index > upto);
             }
@@ -92,14 +92,14 @@ fn check(log: &Log, seen: &[Expected; 2], fate: &str) {
         };
         let state = group.state.lock();
         let vote = state.vote.map(|v| v.leader_id.term);
-        assert!(vote >= seen.vote && vote <= seen.asked_vote, "{fate}: vote {vote:?}, promised {:?}", seen.vote);
+        assert!(vote >= seen.vote && vote <= seen.requested_vote, "{fate}: vote {vote:?}, promised {:?}", seen.vote);
         let purged = state.purged.map(|p| p.index());
-        assert!(purged >= seen.purged && purged <= seen.asked_purged, "{fate}: purged {purged:?}");
+        assert!(purged >= seen.purged && purged <= seen.requested_purge, "{fate}: purged {purged:?}");
         assert!(state.committed <= state.last(), "{fate}: committed beyond the log");
         drop(state);
         let found = log.read(&group, 0, u64::MAX, usize::MAX).unwrap();
         for found in &found {
-            assert!(seen.asked.contains(found), "{fate}: entry {} was never written", found.log_id);
+            assert!(seen.appended.contains(found), "{fate}: entry {} was never written", found.log_id);
         }
         for (index, want) in &seen.acked {
             let there = found.iter().any(|e| e == want);
@@ -109,7 +109,7 @@ fn check(log: &Log, seen: &[Expected; 2], fate: &str) {
 }
 
 #[tokio::test]
-async fn nothing_acknowledged_is_lost_wherever_the_power_goes() {
+async fn acknowledged_writes_survive_power_loss_at_any_point() {
     let total = {
         let disk = SimDisk::new(0);
         let log = open(&disk).unwrap();
@@ -161,7 +161,7 @@ fn dump(log: &Log) -> String {
 }
 
 #[tokio::test]
-async fn what_an_opened_log_shows_is_durable_even_if_its_bytes_were_only_cached() {
+async fn recovery_makes_cached_bytes_durable() {
     for moment in 1..200 {
         let disk = SimDisk::new(moment);
         if moment % 4 == 0 {
@@ -248,9 +248,9 @@ async fn a_commit_whose_padding_is_missing_is_cut() {
         let log = open(&disk).unwrap();
         let group = log.create_group(GroupId(0), 1).await.unwrap();
         let payload = Payload::Normal(Command(Bytes::from("x".repeat(length))));
-        let (tell, told) = tokio::sync::oneshot::channel();
-        log.append(&group, vec![Entry { log_id: id(1, 0), payload }], Done::Waiter(tell)).unwrap();
-        told.await.unwrap().unwrap();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        log.append(&group, vec![Entry { log_id: id(1, 0), payload }], WriteCallback::Waiter(sender)).unwrap();
+        receiver.await.unwrap().unwrap();
         log.close();
         let last = segments(&disk).pop().unwrap();
         let good = disk.contents(&last).unwrap();
@@ -272,13 +272,13 @@ async fn a_missing_segment_is_damage() {
 }
 
 #[tokio::test]
-async fn numbers_that_no_log_counts_up_to_are_damage() {
+async fn out_of_range_counters_are_corruption() {
     let open_with = |previous_batch: u64, term, index| {
         let disk = SimDisk::new(1);
         let segments = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log"));
         let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: previous_batch.wrapping_add(1) };
-        buf.push(Head::new(Kind::GroupCreated, GroupId(1)).with_replica(1), |_| {});
-        buf.push(Head::new(Kind::Purged, GroupId(1)).with_log_id(Some(&id(term, index))), |_| {});
+        buf.push(FrameHeader::new(FrameKind::GroupCreated, GroupId(1)).with_replica(1), |_| {});
+        buf.push(FrameHeader::new(FrameKind::Purged, GroupId(1)).with_log_id(Some(&id(term, index))), |_| {});
         segments.create(SegmentHeader { number: 1, previous_end: 48, previous_batch }, &buf.bytes, false).unwrap();
         open(&disk).map(drop)
     };
@@ -295,9 +295,9 @@ async fn a_commit_record_beyond_the_log_is_cut_back_to_it() {
     let disk = SimDisk::new(1);
     let segments = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log"));
     let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: 1 };
-    buf.push(Head::new(Kind::GroupCreated, GroupId(1)).with_replica(1), |_| {});
-    buf.push(Head::new(Kind::Purged, GroupId(1)).with_log_id(Some(&id(2, 8))), |_| {});
-    buf.push(Head::new(Kind::Committed, GroupId(1)).with_log_id(Some(&id(1, 29))), |_| {});
+    buf.push(FrameHeader::new(FrameKind::GroupCreated, GroupId(1)).with_replica(1), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Purged, GroupId(1)).with_log_id(Some(&id(2, 8))), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Committed, GroupId(1)).with_log_id(Some(&id(1, 29))), |_| {});
     segments.create(SegmentHeader { number: 1, previous_end: 48, previous_batch: 0 }, &buf.bytes, false).unwrap();
     let log = open(&disk).unwrap();
     let group = log.group(GroupId(1)).unwrap();
@@ -324,7 +324,7 @@ async fn survives_any_bytes_in_any_file() {
 async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
     let total = {
         let disk = SimDisk::new(0);
-        let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+        let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
         for n in 0..12 {
             group.propose(payload(n)).await.unwrap();
         }
@@ -337,7 +337,7 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
     };
     for moment in total.0..=total.1 + 1 {
         let disk = SimDisk::new(moment);
-        let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+        let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
         for n in 0..12 {
             group.propose(payload(n)).await.unwrap();
         }
@@ -348,7 +348,7 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
         }
         host.shutdown().await;
         disk.crash();
-        let (host, group, journal) = alone(&disk, options(1)).await.unwrap();
+        let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
         let entries = journal.entries();
         assert!(entries.len() >= acked, "operation {moment}: {} of {acked}", entries.len());
         assert_eq!(entries, (0..entries.len()).map(payload).collect::<Vec<_>>(), "operation {moment}");
@@ -364,7 +364,7 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
                 let mut bad = good.clone();
                 bad[offset] ^= 1;
                 disk.corrupt(&path, bad);
-                let opened = alone(&disk, options(1)).await;
+                let opened = single_replica(&disk, options(1)).await;
                 assert!(matches!(opened, Err(RaftError::Corrupt { .. })), "flipped byte {offset}");
             }
         }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use super::*;
 use crate::raft::codec::{Checkpoint, put_checkpoint};
-use crate::raft::frame::{BatchBuf, Head, Kind};
-use crate::raft::log::{Log, Shared};
+use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
+use crate::raft::log::{Log, LogContext};
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Membership, Payload, Peer, Vote};
 use crate::raft::writer::WriterOptions;
@@ -40,33 +40,33 @@ fn write(disk: &SimDisk) {
     let (gone, group) = (GroupId(1), GroupId(5));
     let vote = Vote { leader_id: LeaderId { term: 2, node_id: 6 }, committed: true };
     let check = Checkpoint { replica: 6, vote: Some(vote), purged: Some(id(2, 3)), committed: Some(id(2, 3)) };
-    buf.push(Head::new(Kind::Checkpoint, group), |out| put_checkpoint(out, &check));
-    buf.push(Head::new(Kind::GroupCreated, gone).with_replica(8), |_| {});
-    buf.push(Head::new(Kind::Vote, group).with_vote(3, 6, true), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Checkpoint, group), |out| put_checkpoint(out, &check));
+    buf.push(FrameHeader::new(FrameKind::GroupCreated, gone).with_replica(8), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Vote, group).with_vote(3, 6, true), |_| {});
     let mut all = entries();
     let overwritten = Entry { log_id: id(2, 7), payload: Payload::Blank };
     let last = all.pop().unwrap();
     for entry in all.iter().chain([&overwritten]) {
         buf.push_entry(group, entry);
     }
-    buf.push(Head::new(Kind::TruncateAfter, group).with_log_id(Some(&id(3, 6))), |_| {});
+    buf.push(FrameHeader::new(FrameKind::TruncateAfter, group).with_log_id(Some(&id(3, 6))), |_| {});
     buf.push_entry(group, &last);
-    buf.push(Head::new(Kind::Purged, group).with_log_id(Some(&id(3, 4))), |_| {});
-    buf.push(Head::new(Kind::Committed, group).with_log_id(Some(&id(3, 6))), |_| {});
-    buf.push(Head::new(Kind::GroupDeleted, gone), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Purged, group).with_log_id(Some(&id(3, 4))), |_| {});
+    buf.push(FrameHeader::new(FrameKind::Committed, group).with_log_id(Some(&id(3, 6))), |_| {});
+    buf.push(FrameHeader::new(FrameKind::GroupDeleted, gone), |_| {});
     let segments = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log"));
     let header = SegmentHeader { number: 1, previous_end: 48, previous_batch: 11 };
     segments.create(header, &buf.bytes, false).unwrap();
 }
 
 #[tokio::test]
-async fn a_log_of_the_release_before_is_read() {
+async fn reads_a_log_of_the_previous_release() {
     let disk = SimDisk::new(1);
     write(&disk);
     let path = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log")).path(1);
     let kept = golden("log_segment_1.bin", &disk.contents(&path).unwrap());
     disk.corrupt(&path, kept);
-    let shared = Shared::new(clock(), metrics());
+    let shared = LogContext::new(clock(), metrics());
     let log = Log::open(Arc::new(disk.clone()), PathBuf::from("/log"), OPTIONS, shared).unwrap();
     assert!(log.group(GroupId(1)).is_none());
     let group = log.group(GroupId(5)).unwrap();

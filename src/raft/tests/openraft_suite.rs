@@ -6,8 +6,8 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::log::{Log, Shared};
-use crate::raft::machine::Machine;
+use crate::raft::log::{Log, LogContext};
+use crate::raft::machine::MachineAdapter;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::store::LogStore;
 use crate::raft::types::TypeConfig;
@@ -18,17 +18,17 @@ struct Builder {
     next: AtomicU64,
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine> for Builder {
-    async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, MachineAdapter> for Builder {
+    async fn build(&self) -> Result<((), LogStore, MachineAdapter), StorageError<TypeConfig>> {
         let n = self.next.fetch_add(1, Ordering::Relaxed);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        let shared = Shared::new(clock(), metrics());
+        let shared = LogContext::new(clock(), metrics());
         // So small that every test rotates segments and reads entries back from them.
         let writer = WriterOptions { segment_bytes: 512, log_bytes: u64::MAX, cache_bytes: 100, recycle: true };
         let log = Log::open(disk.clone(), format!("/{n}/log").into(), writer, shared.clone()).unwrap();
         let group = log.create_group(G, 0).await.unwrap();
         let snapshots = Snapshots::new(disk, shared.clone(), format!("/{n}/snapshots").into(), G);
-        let machine = Machine::new(Box::new(Journal::default()), group.clone(), shared, snapshots, None);
+        let machine = MachineAdapter::new(Box::new(Journal::default()), group.clone(), shared, snapshots, None);
         Ok(((), LogStore { log, group }, machine))
     }
 }

@@ -12,22 +12,22 @@ use crate::proto::v1::RaftMessage;
 
 /// The running nodes, and a count of replica status requests.
 #[derive(Default)]
-struct Wires {
+struct TestNetwork {
     up: Mutex<BTreeMap<NodeId, Host>>,
     /// A node whose incoming messages are delayed by this duration.
     slow: Mutex<Option<(NodeId, Duration)>>,
-    asked: AtomicU64,
+    status_requests: AtomicU64,
 }
 
-struct Wired(Arc<Wires>);
+struct TestTransport(Arc<TestNetwork>);
 
-impl Wires {
+impl TestNetwork {
     fn host(&self, node: NodeId) -> Result<Host, String> {
         self.up.lock().get(&node).cloned().ok_or_else(|| "it is down".to_owned())
     }
 }
 
-impl Ways for Wired {
+impl SimulatedTransport for TestTransport {
     fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>> {
         let host = self.0.host(to);
         let delay = self.0.slow.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
@@ -42,10 +42,10 @@ impl Ways for Wired {
         async { Err("no snapshots here".to_owned()) }.boxed()
     }
 
-    fn standings(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
-        self.0.asked.fetch_add(1, Ordering::Relaxed);
+    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
+        self.0.status_requests.fetch_add(1, Ordering::Relaxed);
         let host = self.0.host(to);
-        async move { Ok(host?.standings(groups)) }.boxed()
+        async move { Ok(host?.replica_statuses(groups)) }.boxed()
     }
 
     fn read_index(&self, _: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
@@ -56,7 +56,7 @@ impl Ways for Wired {
 const GROUPS: [GroupId; 3] = [GroupId(7), GroupId(8), GroupId(9)];
 
 struct Cluster {
-    wires: Arc<Wires>,
+    network: Arc<TestNetwork>,
     /// The replicas of all groups, by node.
     groups: BTreeMap<u64, Vec<(Group, Journal)>>,
 }
@@ -64,14 +64,14 @@ struct Cluster {
 impl Cluster {
     /// Starts three nodes. After the first election, only node 1 ever reaches its election timeout.
     async fn start() -> Self {
-        let (wires, mut groups) = (Arc::new(Wires::default()), BTreeMap::new());
+        let (network, mut groups) = (Arc::new(TestNetwork::default()), BTreeMap::new());
         for node in 1..=3 {
             let election_ms = if node == 1 { (150, 300) } else { (3_600_000, 3_600_001) };
             let options = HostOptions { election_ms, ..options(node) };
             let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
-            let router = Arc::new(Router::through(Arc::new(Wired(Arc::clone(&wires)))));
+            let router = Arc::new(Router::through(Arc::new(TestTransport(Arc::clone(&network)))));
             let host = Host::open_with_router(options, disk, clock(), rng, metrics(), router).await.unwrap();
-            wires.up.lock().insert(NodeId(node), host.clone());
+            network.up.lock().insert(NodeId(node), host.clone());
             let started = GROUPS.map(|group| {
                 let host = host.clone();
                 let members = (1..=3).map(|n| (ReplicaId(100 + n), Peer { node: NodeId(n) })).collect();
@@ -83,7 +83,7 @@ impl Cluster {
             });
             groups.insert(node, join_all(started).await);
         }
-        Self { wires, groups }
+        Self { network, groups }
     }
 
     /// Transfers leadership until `node` leads all groups.
@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     /// Waits until all replicas have the same applied index, since a lagging replica would get no votes.
-    async fn even(&self) {
+    async fn converged(&self) {
         for at in 0..GROUPS.len() {
             let applied =
                 || self.groups.values().map(|replicas| replicas[at].0.applied_index()).collect::<BTreeSet<_>>();
@@ -110,7 +110,7 @@ impl Cluster {
     }
 
     async fn stop(self) {
-        let up = std::mem::take(&mut *self.wires.up.lock());
+        let up = std::mem::take(&mut *self.network.up.lock());
         join_all(up.values().map(Host::shutdown)).await;
     }
 }
@@ -123,31 +123,31 @@ async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_ea
         let at = n % GROUPS.len();
         cluster.groups[&1][at].0.propose(payload(n)).await.unwrap();
         for replicas in cluster.groups.values() {
-            let before = cluster.wires.asked.load(Ordering::Relaxed);
+            let before = cluster.network.status_requests.load(Ordering::Relaxed);
             let groups: Vec<&Group> = replicas.iter().map(|(group, _)| group).collect();
-            let standings = Standings::ask(&groups).await;
+            let standings = ReplicaStatuses::fetch(&groups).await;
             for group in &groups {
                 group.read_index_by(&standings).await.unwrap();
             }
             assert!(replicas[at].1.entries().contains(&payload(n)), "entry {n} was acknowledged and is not seen");
             // The second peer may not be contacted if the first completes the majority.
-            assert!(cluster.wires.asked.load(Ordering::Relaxed) - before <= 2);
+            assert!(cluster.network.status_requests.load(Ordering::Relaxed) - before <= 2);
         }
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_stands_at_once_for_a_leader_that_is_gone() {
+async fn forced_election_replaces_a_dead_leader() {
     let cluster = Cluster::start().await;
     cluster.led_by(1).await;
-    cluster.even().await;
-    let gone = cluster.wires.up.lock().remove(&NodeId(1)).unwrap();
+    cluster.converged().await;
+    let gone = cluster.network.up.lock().remove(&NodeId(1)).unwrap();
     gone.shutdown().await;
     let mut cluster = cluster;
     cluster.groups.remove(&1);
     for (group, _) in &cluster.groups[&2] {
-        group.succeed().await.unwrap();
+        group.force_election().await.unwrap();
     }
     tokio::time::timeout(Duration::from_secs(60), cluster.led_by(2)).await.expect("node 2 must take over");
     cluster.stop().await;
@@ -157,8 +157,8 @@ async fn a_replica_stands_at_once_for_a_leader_that_is_gone() {
 async fn a_follower_that_is_slow_but_steady_does_not_keep_the_log_long() {
     let cluster = Cluster::start().await;
     cluster.led_by(1).await;
-    cluster.even().await;
-    *cluster.wires.slow.lock() = Some((NodeId(3), Duration::from_millis(100)));
+    cluster.converged().await;
+    *cluster.network.slow.lock() = Some((NodeId(3), Duration::from_millis(100)));
     // Only one entry fits in a message, so the follower needs ten seconds for all of them.
     let (group, _) = &cluster.groups[&1][0];
     for _ in 0..100 {

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::raft::{NewLog, Replayed, Salvage, Step};
+use crate::raft::{NewLog, ReplayStep, ReplaySummary, Salvage};
 
 const ENTRIES: usize = 60;
 
 /// The log of a node that was killed, and its segments.
 async fn filled(with_snapshot: bool) -> (SimDisk, Vec<PathBuf>) {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     for n in 0..ENTRIES {
         group.propose(payload(n)).await.unwrap();
         if with_snapshot && n == ENTRIES / 2 {
@@ -28,13 +28,13 @@ fn read(disk: &SimDisk) -> Salvage {
 }
 
 /// Replays the group into a journal.
-fn replay(salvage: &mut Salvage) -> (Journal, Replayed) {
+fn replay(salvage: &mut Salvage) -> (Journal, ReplaySummary) {
     let mut journal = Journal::default();
     let replayed = salvage.replay(G, &mut |step| {
         match step {
-            Step::Restore(from) => journal.restore(from)?,
-            Step::Entry(index, entry) => drop(journal.apply(index, entry)),
-            Step::Lost(lost) => assert!(lost > 0),
+            ReplayStep::Restore(from) => journal.restore(from)?,
+            ReplayStep::Entry(index, entry) => drop(journal.apply(index, entry)),
+            ReplayStep::Lost(lost) => assert!(lost > 0),
         }
         Ok(())
     });
@@ -42,7 +42,7 @@ fn replay(salvage: &mut Salvage) -> (Journal, Replayed) {
 }
 
 #[tokio::test]
-async fn a_log_that_is_whole_has_no_damage() {
+async fn intact_log_has_no_damage() {
     for with_snapshot in [false, true] {
         let (disk, _) = filled(with_snapshot).await;
         let mut salvage = read(&disk);
@@ -53,7 +53,7 @@ async fn a_log_that_is_whole_has_no_damage() {
 }
 
 #[tokio::test]
-async fn only_the_entries_of_damaged_bytes_are_lost_and_the_new_log_goes_on() {
+async fn only_damaged_entries_are_lost_and_the_new_log_works() {
     let (disk, segments) = filled(true).await;
     let mut gaps = 0;
     for path in &segments {
@@ -73,7 +73,7 @@ async fn only_the_entries_of_damaged_bytes_are_lost_and_the_new_log_goes_on() {
             assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{what}: out of order");
             gaps += u64::from(replayed.lost > 0);
 
-            goes_on(&disk, &salvage, &replayed, journal).await;
+            assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
         }
     }
     assert!(gaps > 5, "{gaps} of the damaged logs lack entries in their middle");
@@ -92,11 +92,11 @@ async fn a_damaged_snapshot_is_reported_and_what_follows_it_is_replayed() {
     let (journal, replayed) = replay(&mut salvage);
     assert_eq!(salvage.damage[0].file, path);
     assert!(replayed.lost > 0 && !journal.entries().is_empty());
-    goes_on(&disk, &salvage, &replayed, journal).await;
+    assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
 }
 
 /// Builds a new log and checks that its group elects itself and accepts entries.
-async fn goes_on(disk: &SimDisk, salvage: &Salvage, replayed: &Replayed, journal: Journal) {
+async fn assert_rebuilt_log_works(disk: &SimDisk, salvage: &Salvage, replayed: &ReplaySummary, journal: Journal) {
     let entries = journal.entries();
     let new = NewLog::create(Arc::new(disk.clone()), ("/new".into(), NodeId(1)), clock(), metrics()).unwrap();
     new.add(salvage, G, replayed, journal.clone().snapshot().unwrap()).await.unwrap();
@@ -111,9 +111,9 @@ async fn goes_on(disk: &SimDisk, salvage: &Salvage, replayed: &Replayed, journal
 }
 
 #[tokio::test]
-async fn a_group_of_which_nothing_is_left_goes_on_as_well() {
+async fn group_that_lost_everything_is_rebuilt() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     group.propose(payload(0)).await.unwrap();
     group.snapshot_now().await.unwrap();
     host.shutdown().await;
@@ -121,10 +121,10 @@ async fn a_group_of_which_nothing_is_left_goes_on_as_well() {
     for name in disk.list(&snapshots).unwrap() {
         disk.remove(&snapshots.join(name)).unwrap();
     }
-    let opened = alone(&disk, options(1)).await.map(drop);
+    let opened = single_replica(&disk, options(1)).await.map(drop);
     assert!(opened.unwrap_err().to_string().contains("the snapshot of shard 6 is missing"));
     let mut salvage = read(&disk);
     let (journal, replayed) = replay(&mut salvage);
     assert!(replayed.lost > 0 && journal.entries().is_empty(), "{replayed:?}");
-    goes_on(&disk, &salvage, &replayed, journal).await;
+    assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
 }

@@ -9,7 +9,7 @@ use crate::peers::Peers;
 #[tokio::test]
 async fn answers_a_proposal_once_it_is_applied_and_keeps_it_over_a_restart() {
     let disk = SimDisk::new(1);
-    let (host, group, journal) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert!(group.is_leader());
     let mut last = 0;
     for n in 0..50 {
@@ -23,7 +23,7 @@ async fn answers_a_proposal_once_it_is_applied_and_keeps_it_over_a_restart() {
     host.shutdown().await;
     disk.crash();
 
-    let (host, group, journal) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert_eq!(journal.entries(), (0..50).map(payload).collect::<Vec<_>>());
     assert_eq!(group.propose(payload(50)).await.unwrap().reply, "51");
     assert_eq!(host.stored_groups(), [G]);
@@ -33,7 +33,7 @@ async fn answers_a_proposal_once_it_is_applied_and_keeps_it_over_a_restart() {
 #[tokio::test]
 async fn many_proposals_at_once_share_group_commits() {
     let disk = SimDisk::new(1);
-    let (host, group, journal) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     let before = disk.operations();
     let all = (0..200).map(|n| {
         let group = group.clone();
@@ -51,7 +51,7 @@ async fn many_proposals_at_once_share_group_commits() {
 #[tokio::test]
 async fn a_snapshot_frees_the_log_and_bounds_the_replay() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     for n in 0..100 {
         group.propose(payload(n)).await.unwrap();
     }
@@ -68,7 +68,7 @@ async fn a_snapshot_frees_the_log_and_bounds_the_replay() {
     host.shutdown().await;
     disk.crash();
 
-    let (host, group, journal) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert_eq!(journal.entries(), (0..103).map(payload).collect::<Vec<_>>());
     assert_eq!(group.propose(payload(103)).await.unwrap().reply, "104");
     host.shutdown().await;
@@ -82,7 +82,7 @@ async fn write_until_short(host: &Host, busy: &Group) {
     // Trimming runs concurrently with the proposals, so poll the log's size.
     for n in 2000.. {
         busy.propose(payload(n)).await.unwrap();
-        let extent = host.log_extent();
+        let extent = host.log_bytes();
         if extent < 40 << 10 {
             break;
         }
@@ -93,7 +93,8 @@ async fn write_until_short(host: &Host, busy: &Group) {
 #[tokio::test]
 async fn groups_that_pin_a_long_log_are_snapshotted() {
     let disk = SimDisk::new(1);
-    let (host, busy, _) = alone(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
+    let (host, busy, _) =
+        single_replica(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
     let quiet = host.start_group(GroupId(9), Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
     quiet.propose(payload(0)).await.unwrap();
     write_until_short(&host, &busy).await;
@@ -103,7 +104,8 @@ async fn groups_that_pin_a_long_log_are_snapshotted() {
 #[tokio::test]
 async fn a_group_without_a_majority_does_not_keep_the_log_long() {
     let disk = SimDisk::new(1);
-    let (host, busy, _) = alone(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
+    let (host, busy, _) =
+        single_replica(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
     // This group's first entry, its membership, is never committed.
     let members = (1..=3).map(|n| (ReplicaId(n), Peer { node: NodeId(n) })).collect();
     let begin = Bootstrap::Members { replica: ReplicaId(1), members };
@@ -112,7 +114,7 @@ async fn a_group_without_a_majority_does_not_keep_the_log_long() {
     host.shutdown().await;
     disk.crash();
 
-    let (host, _, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, _, _) = single_replica(&disk, options(1)).await.unwrap();
     assert_eq!(host.log_of(GroupId(9), 1).await.unwrap().flushed(), Some(0));
     host.shutdown().await;
 }
@@ -120,7 +122,7 @@ async fn a_group_without_a_majority_does_not_keep_the_log_long() {
 #[tokio::test]
 async fn a_failed_sync_is_final() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     disk.set_failing_syncs(true);
     assert!(matches!(group.propose(payload(0)).await, Err(RaftError::Fatal { .. })));
     assert!(matches!(host.fatal().await, RaftError::Fatal { .. }));
@@ -128,15 +130,15 @@ async fn a_failed_sync_is_final() {
     assert!(group.propose(payload(1)).await.is_err(), "no retry of a failed sync");
     host.shutdown().await;
     disk.crash();
-    let (host, _, journal) = alone(&disk, options(1)).await.unwrap();
+    let (host, _, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert!(journal.entries().is_empty());
     host.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_full_disk_stalls_and_goes_on_when_there_is_room() {
+async fn full_disk_stalls_the_log_until_space_is_freed() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     disk.set_full(true);
     let waiting = tokio::spawn({
         let group = group.clone();
@@ -156,14 +158,14 @@ async fn a_full_disk_stalls_and_goes_on_when_there_is_room() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_starts_on_a_full_disk_waits_for_space() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     group.propose(payload(0)).await.unwrap();
     host.shutdown().await;
     disk.restart();
     disk.set_full(true);
     let starting = tokio::spawn({
         let disk = disk.clone();
-        async move { alone(&disk, options(1)).await }
+        async move { single_replica(&disk, options(1)).await }
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!starting.is_finished());
@@ -177,7 +179,7 @@ async fn a_node_that_starts_on_a_full_disk_waits_for_space() {
 #[tokio::test]
 async fn a_snapshot_waits_for_space_and_the_group_goes_on() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     group.propose(payload(0)).await.unwrap();
     disk.set_full(true);
     let snapshot = tokio::spawn({
@@ -196,7 +198,7 @@ async fn a_snapshot_waits_for_space_and_the_group_goes_on() {
 #[tokio::test]
 async fn refuses_entries_over_the_limit_and_groups_it_does_not_have() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     let huge = Bytes::from(vec![0; (64 << 20) + 1]);
     assert!(matches!(group.propose(huge).await, Err(RaftError::TooLarge { .. })));
     let again = host.start_group(G, Box::new(Journal::default()), Bootstrap::SingleVoter).await;
@@ -209,7 +211,7 @@ async fn refuses_entries_over_the_limit_and_groups_it_does_not_have() {
 #[tokio::test]
 async fn a_deleted_group_does_not_come_back() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     let other = host.start_group(GroupId(9), Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
     for n in 0..50 {
         group.propose(payload(n)).await.unwrap();
@@ -226,7 +228,7 @@ async fn a_deleted_group_does_not_come_back() {
 }
 
 #[tokio::test]
-async fn readers_of_a_replica_that_was_removed_are_sent_away_at_once() {
+async fn reads_on_a_removed_replica_fail_immediately() {
     let disk = SimDisk::new(5);
     // The clock is frozen, so no deadline expires. The router has peers, so reads would normally be retried.
     let (still, router) = (Arc::new(ManualClock::at(0)), Arc::new(Router::over(Peers::default())));
@@ -241,15 +243,15 @@ async fn readers_of_a_replica_that_was_removed_are_sent_away_at_once() {
 }
 
 #[tokio::test]
-async fn a_snapshot_goes_before_the_end_of_a_log_that_contradicts_it() {
+async fn snapshot_overrides_a_conflicting_log_tail() {
     use crate::raft::codec::log_id;
-    use crate::raft::log::{Log, Shared};
+    use crate::raft::log::{Log, LogContext};
     use crate::raft::snapshot::Snapshots;
     use crate::raft::types::{SnapshotMeta, Vote};
     use crate::raft::writer::WriterOptions;
 
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     for n in 0..6 {
         group.propose(payload(n)).await.unwrap();
     }
@@ -258,14 +260,15 @@ async fn a_snapshot_goes_before_the_end_of_a_log_that_contradicts_it() {
 
     // Another leader's snapshot reached the disk, but the truncation of the log did not.
     let writer = WriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 512, recycle: true };
-    let log = Log::open(Arc::new(disk.clone()), "/node1/log".into(), writer, Shared::new(clock(), metrics())).unwrap();
+    let log =
+        Log::open(Arc::new(disk.clone()), "/node1/log".into(), writer, LogContext::new(clock(), metrics())).unwrap();
     log.save_vote(&log.group(G).unwrap(), Vote::new(9, 2)).await.unwrap();
     log.close();
     let theirs = Journal::default();
     theirs.0.lock().push((last - 2, Bytes::from_static(b"theirs")));
     let meta = SnapshotMeta { last_log_id: Some(log_id(9, 2, last - 2)), ..SnapshotMeta::default() };
     let snapshots =
-        Snapshots::new(Arc::new(disk.clone()), Shared::new(clock(), metrics()), "/node1/snapshots".into(), G);
+        Snapshots::new(Arc::new(disk.clone()), LogContext::new(clock(), metrics()), "/node1/snapshots".into(), G);
     snapshots.save(&meta, theirs.clone().snapshot().unwrap()).unwrap();
 
     let host = super::host(&disk, options(1)).await.unwrap();
@@ -278,7 +281,7 @@ async fn a_snapshot_goes_before_the_end_of_a_log_that_contradicts_it() {
 #[tokio::test]
 async fn the_only_replica_keeps_no_applied_entry_in_memory() {
     let disk = SimDisk::new(1);
-    let (host, group, _) = alone(&disk, options(1)).await.unwrap();
+    let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     for n in 0..50 {
         group.propose(payload(n)).await.unwrap();
     }

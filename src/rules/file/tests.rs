@@ -6,46 +6,46 @@ use super::*;
 use crate::testkit::shared;
 
 /// Positions of the invalid `for` and `interval` durations in the test data. Prometheus does not report them.
-const DURATIONS_AT: [&str; 2] = ["6:10: ", "3:13: "];
+const DURATION_POSITIONS: [&str; 2] = ["6:10: ", "3:13: "];
 
 /// Cases whose message differs, because our YAML library words scanner errors differently.
-const OTHER_WORDS: [&str; 1] = ["tab indentation"];
+const DIFFERENT_WORDING: [&str; 1] = ["tab indentation"];
 
 #[test]
-fn files_are_taken_or_refused_as_by_prometheus() {
+fn files_are_accepted_or_rejected_as_in_prometheus() {
     let Some(dir) = shared() else { return };
     let text = std::fs::read_to_string(dir.join("rules/testdata/rule_files.json")).unwrap();
     let all: Json = serde_json::from_str(&text).unwrap();
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+    let (mut mismatches, mut checked) = (Vec::new(), 0);
     for case in ["own", "upstream"].iter().flat_map(|part| all[part].as_array().unwrap()) {
         let name = case["name"].as_str().unwrap();
         let legacy = FileOptions { legacy_names: true, ..FileOptions::default() };
         let options = if case["name_validation"] == "legacy" { legacy } else { FileOptions::default() };
         let text = case["yaml"].as_str().unwrap();
         let got = read(text, options);
-        let as_wanted = match (case["loads"].as_bool().unwrap(), &got) {
+        let as_expected = match (case["loads"].as_bool().unwrap(), &got) {
             (true, got) => got.is_ok(),
             (false, Ok(_)) => false,
-            (false, Err(_)) if OTHER_WORDS.contains(&name) => true,
+            (false, Err(_)) if DIFFERENT_WORDING.contains(&name) => true,
             (false, Err(e)) => {
-                let is_placed = |want: &str| DURATIONS_AT.iter().any(|place| e.strip_prefix(place) == Some(want));
+                let is_placed = |want: &str| DURATION_POSITIONS.iter().any(|place| e.strip_prefix(place) == Some(want));
                 let is_same = |want: &str| if want.contains("duration") { is_placed(want) } else { want == e };
                 let exact = case["error"].as_str().is_none_or(is_same);
                 exact && case["error_contains"].as_str().is_none_or(|part| e.contains(part))
             }
         };
-        if !as_wanted {
-            wrong.push(format!("{name}\n  want {}{}\n  got  {got:?}", case["error"], case["error_contains"]));
+        if !as_expected {
+            mismatches.push(format!("{name}\n  want {}{}\n  got  {got:?}", case["error"], case["error_contains"]));
         }
         if let Some(want) = case["error_with_legacy_names"].as_str() {
             let got = read(text, legacy);
             if got.as_ref().err().map(String::as_str) != Some(want) {
-                wrong.push(format!("{name}, legacy names\n  want {want}\n  got  {got:?}"));
+                mismatches.push(format!("{name}, legacy names\n  want {want}\n  got  {got:?}"));
             }
         }
         checked += 1;
     }
-    assert!(wrong.is_empty(), "{} of {checked}:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{} of {checked}:\n{}", mismatches.len(), mismatches.join("\n"));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn public_rules_load() {
 fn a_group_of_the_configuration_api_may_have_fields_of_mimir() {
     let text = "name: g\nsource_tenants: [a, b]\nalign_evaluation_time_on_interval: true\nevaluation_delay: 1m\n\
                 rules: [{record: r, expr: up}]\n";
-    let mimir = FileOptions { knows_mimir: true, ..FileOptions::default() };
+    let mimir = FileOptions { allows_mimir_fields: true, ..FileOptions::default() };
     let group = read_group(text, mimir).unwrap();
     assert_eq!((group.source_tenants.len(), group.is_aligned, group.query_offset_ms), (2, true, Some(60_000)));
     assert!(read_group(text, FileOptions::default()).unwrap_err().contains("field source_tenants not found"));
@@ -77,7 +77,7 @@ fn a_group_of_the_configuration_api_may_have_fields_of_mimir() {
 }
 
 #[test]
-fn labels_may_be_merged_of_several_maps() {
+fn labels_can_be_merged_from_several_maps() {
     let text = "a: &a {x: '1', y: '1'}\nb: &b {y: '2', z: '2'}\ngroups: [{name: g, rules: [{record: r, expr: up, labels: {<<: [*a, *b], x: '3'}}]}]\n";
     let options = FileOptions { ignores_unknown: true, ..FileOptions::default() };
     let file = read(text, options).unwrap();

@@ -7,19 +7,19 @@
 use std::cmp::Ordering;
 
 use super::format::{print, sprint, sprintf, sprintln};
-use super::functions::{Context, Failure, Function, Kind};
+use super::functions::{FunctionContext, FunctionError, ParamType, TemplateFunction};
 use super::value::Value;
 
-type Outcome = Result<Value, Failure>;
+type BuiltinResult = Result<Value, FunctionError>;
 
-fn wrong<T>(why: impl Into<String>) -> Result<T, Failure> {
-    Err(Failure::Wrong(why.into()))
+fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
+    Err(FunctionError::Failed(message.into()))
 }
 
 /// Looks up a built-in function.
-pub fn named(name: &str) -> Option<Function> {
-    use Kind::{Any, Text};
-    let function = |fixed, more, run| Some(Function { fixed, more, run });
+pub fn lookup(name: &str) -> Option<TemplateFunction> {
+    use ParamType::{Any, Text};
+    let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, run });
     match name {
         // Placeholders: `exec` evaluates these itself in order to short-circuit.
         "and" | "or" => function(&[Any], true, |_, _| Ok(Value::Missing)),
@@ -27,7 +27,7 @@ pub fn named(name: &str) -> Option<Function> {
         "len" => function(&[Any], false, length),
         "index" => function(&[Any], true, index),
         "slice" => function(&[Any], true, slice),
-        "call" => function(&[Any], true, |a, _| wrong(format!("non-function of type {}", a[0].type_name()))),
+        "call" => function(&[Any], true, |a, _| fail(format!("non-function of type {}", a[0].type_name()))),
         "print" => function(&[], true, |a, _| Ok(Value::text(sprint(a)))),
         "printf" => function(&[Text], true, |a, _| Ok(Value::text(sprintf(super::functions::text(&a[0]), &a[1..])))),
         "println" => function(&[], true, |a, _| Ok(Value::text(sprintln(a)))),
@@ -51,72 +51,72 @@ fn joined(arguments: &[Value]) -> String {
     }
 }
 
-fn length(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn length(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
     let length = match &arguments[0] {
         Value::Text(text) => text.len(),
         Value::Strings(map) => map.len(),
         Value::Arguments(map) => map.len(),
         Value::List(list) => list.len(),
         Value::Samples(list) => list.len(),
-        Value::Missing | Value::Nil => return wrong("len of nil pointer"),
-        other => return wrong(format!("len of type {}", other.type_name())),
+        Value::Missing | Value::Nil => return fail("len of nil pointer"),
+        other => return fail(format!("len of type {}", other.type_name())),
     };
     Ok(Value::Int(length as i64))
 }
 
 /// Converts a value to an index below `length`.
-fn position(at: &Value, length: usize) -> Result<usize, Failure> {
+fn position(at: &Value, length: usize) -> Result<usize, FunctionError> {
     let at = match at {
         Value::Int(n) => *n,
         Value::Uint(n) => i64::try_from(*n).unwrap_or(i64::MAX),
-        Value::Nil | Value::Missing => return wrong("cannot index slice/array with nil"),
-        other => return wrong(format!("cannot index slice/array with type {}", other.type_name())),
+        Value::Nil | Value::Missing => return fail("cannot index slice/array with nil"),
+        other => return fail(format!("cannot index slice/array with type {}", other.type_name())),
     };
     match usize::try_from(at) {
         Ok(at) if at < length => Ok(at),
-        _ => wrong(format!("index out of range: {at}")),
+        _ => fail(format!("index out of range: {at}")),
     }
 }
 
-fn index(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn index(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
     let mut item = arguments[0].clone();
     for key in &arguments[1..] {
         let name = |of: &str| match key {
             Value::Text(name) => Ok(name.to_string()),
-            Value::Nil | Value::Missing => wrong("value is nil; should be string"),
-            other => wrong(format!("value has type {}; should be string{of}", other.type_name())),
+            Value::Nil | Value::Missing => fail("value is nil; should be string"),
+            other => fail(format!("value has type {}; should be string{of}", other.type_name())),
         };
         item = match &item {
-            Value::Missing | Value::Nil => return wrong("index of untyped nil"),
+            Value::Missing | Value::Nil => return fail("index of untyped nil"),
             Value::Strings(map) => Value::text(map.get(&name("")?).map_or("", String::as_str)),
             Value::Arguments(map) => map.get(&name("")?).cloned().unwrap_or(Value::Missing),
             Value::List(list) => list[position(key, list.len())?].clone(),
             Value::Samples(list) => Value::Sample(list[position(key, list.len())?].clone()),
             Value::Text(text) => Value::Uint(u64::from(text.as_bytes()[position(key, text.len())?])),
-            other => return wrong(format!("can't index item of type {}", other.type_name())),
+            other => return fail(format!("can't index item of type {}", other.type_name())),
         };
     }
     Ok(item)
 }
 
-fn slice(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn slice(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
     let length = match &arguments[0] {
         Value::Text(text) => text.len(),
         Value::List(list) => list.len(),
         Value::Samples(list) => list.len(),
-        Value::Missing | Value::Nil => return wrong("slice of untyped nil"),
-        other => return wrong(format!("can't slice item of type {}", other.type_name())),
+        Value::Missing | Value::Nil => return fail("slice of untyped nil"),
+        other => return fail(format!("can't slice item of type {}", other.type_name())),
     };
     let mut bounds = [0, length];
     if arguments.len() > 3 {
-        return wrong(format!("too many slice indexes: {}", arguments.len() - 1));
+        return fail(format!("too many slice indexes: {}", arguments.len() - 1));
     }
     for (bound, at) in bounds.iter_mut().zip(&arguments[1..]) {
         *bound = position(at, length + 1)?;
     }
     let [from, to] = bounds;
     if from > to {
-        return wrong(format!("invalid slice index: {from} > {to}"));
+        return fail(format!("invalid slice index: {from} > {to}"));
     }
     Ok(match &arguments[0] {
         Value::Text(text) => Value::text(String::from_utf8_lossy(&text.as_bytes()[from..to]).into_owned()),
@@ -126,20 +126,20 @@ fn slice(arguments: &[Value], _: &Context<'_>) -> Outcome {
     })
 }
 
-fn incompatible<T>(a: &Value, b: &Value) -> Result<T, Failure> {
-    wrong(format!("incompatible types for comparison: {} and {}", a.type_name(), b.type_name()))
+fn incompatible<T>(a: &Value, b: &Value) -> Result<T, FunctionError> {
+    fail(format!("incompatible types for comparison: {} and {}", a.type_name(), b.type_name()))
 }
 
-fn is_equal(arguments: &[Value]) -> Result<bool, Failure> {
+fn is_equal(arguments: &[Value]) -> Result<bool, FunctionError> {
     let Some((first, others)) = arguments.split_first().filter(|(_, others)| !others.is_empty()) else {
-        return wrong("missing argument for comparison");
+        return fail("missing argument for comparison");
     };
     for other in others {
         let equal = match (first, other) {
             (Value::Bool(a), Value::Bool(b)) => a == b,
             (Value::Text(a), Value::Text(b)) => a == b,
             (Value::Float(a), Value::Float(b)) => a == b,
-            (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => whole(first) == whole(other),
+            (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => as_integer(first) == as_integer(other),
             (Value::Missing | Value::Nil, Value::Missing | Value::Nil) => true,
             (Value::Missing | Value::Nil, _) | (_, Value::Missing | Value::Nil) => false,
             (Value::Time(a), Value::Time(b)) | (Value::Duration(a), Value::Duration(b)) => a == b,
@@ -147,7 +147,7 @@ fn is_equal(arguments: &[Value]) -> Result<bool, Failure> {
             (a, _) => {
                 let mut shown = String::new();
                 print(&mut shown, a);
-                return wrong(format!("non-comparable type {shown}: {}", a.type_name()));
+                return fail(format!("non-comparable type {shown}: {}", a.type_name()));
             }
         };
         if equal {
@@ -157,7 +157,7 @@ fn is_equal(arguments: &[Value]) -> Result<bool, Failure> {
     Ok(false)
 }
 
-fn whole(value: &Value) -> i128 {
+fn as_integer(value: &Value) -> i128 {
     match value {
         Value::Int(n) => i128::from(*n),
         Value::Uint(n) => i128::from(*n),
@@ -165,15 +165,15 @@ fn whole(value: &Value) -> i128 {
     }
 }
 
-fn compare(arguments: &[Value]) -> Result<Option<Ordering>, Failure> {
+fn compare(arguments: &[Value]) -> Result<Option<Ordering>, FunctionError> {
     let (a, b) = (&arguments[0], &arguments[1]);
     match (a, b) {
         (Value::Text(a), Value::Text(b)) => Ok(Some(a.cmp(b))),
         (Value::Float(a), Value::Float(b)) => Ok(a.partial_cmp(b)),
-        (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => Ok(Some(whole(a).cmp(&whole(b)))),
+        (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => Ok(Some(as_integer(a).cmp(&as_integer(b)))),
         (Value::Duration(a), Value::Duration(b)) => Ok(Some(a.cmp(b))),
         _ if a.type_name() != b.type_name() => incompatible(a, b),
-        _ => wrong("invalid type for comparison"),
+        _ => fail("invalid type for comparison"),
     }
 }
 

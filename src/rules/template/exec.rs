@@ -9,35 +9,35 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::format::{print, print_result};
-use super::functions::{self, Context, Kind};
-use super::time::method_of;
-use super::tree::{Branch, Command, Expr, Node, Pipeline, ShownCall, Trees, What};
+use super::functions::{self, FunctionContext, ParamType};
+use super::time::call_method;
+use super::tree::{Branch, Command, Expr, Node, ParsedTemplate, Pipeline, TemplateCallDisplay, TemplateExprKind};
 use super::value::Value;
 use crate::model::labels::Quoted;
 
 /// Maximum nesting of node lists, including called templates. Each level uses stack space.
-const DEEPEST: usize = 100;
+const MAX_DEPTH: usize = 100;
 /// Maximum number of nodes executed.
-const MOST_STEPS: usize = 1_000_000;
+const MAX_STEPS: usize = 1_000_000;
 /// Largest integer that `range` iterates over.
-const MOST_NUMBERS: i64 = 10_000;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_RANGE_COUNT: i64 = 10_000;
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
 
 /// The reason execution ended early.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Stop {
+pub enum ExecInterrupt {
     Failed(String),
     /// The result of this query is needed first.
-    Needs(String),
+    NeedsQuery(String),
     Break,
     Continue,
 }
 
-type Done<T> = Result<T, Stop>;
+type ExecResult<T> = Result<T, ExecInterrupt>;
 
 /// The node that an error message points at.
 #[derive(Clone, Copy)]
-enum Place<'a> {
+enum ErrorSite<'a> {
     Expr(&'a Expr),
     Command(&'a Command),
     Pipeline(&'a Pipeline),
@@ -45,14 +45,14 @@ enum Place<'a> {
     Call(usize, &'a str, Option<&'a Pipeline>),
 }
 
-struct State<'a> {
+struct TemplateExecutor<'a> {
     name: &'a str,
     text: &'a str,
-    trees: &'a Trees,
-    context: &'a Context<'a>,
+    trees: &'a ParsedTemplate,
+    context: &'a FunctionContext<'a>,
     /// The name of the template being executed.
     template: &'a str,
-    place: Option<Place<'a>>,
+    site: Option<ErrorSite<'a>>,
     variables: Vec<(&'a str, Value)>,
     out: String,
     depth: usize,
@@ -60,14 +60,20 @@ struct State<'a> {
 }
 
 /// Executes `trees`, parsed from `text`, on `data` and returns the output.
-pub fn execute(name: &str, text: &str, trees: &Trees, data: Value, context: &Context<'_>) -> Done<String> {
-    let mut state = State {
+pub fn execute(
+    name: &str,
+    text: &str,
+    trees: &ParsedTemplate,
+    data: Value,
+    context: &FunctionContext<'_>,
+) -> ExecResult<String> {
+    let mut state = TemplateExecutor {
         name,
         text,
         trees,
         context,
         template: name,
-        place: None,
+        site: None,
         variables: vec![("$", data.clone())],
         out: String::new(),
         depth: 0,
@@ -77,47 +83,49 @@ pub fn execute(name: &str, text: &str, trees: &Trees, data: Value, context: &Con
     Ok(state.out)
 }
 
-impl<'a> State<'a> {
-    fn fail<T>(&self, what: impl AsRef<str>) -> Done<T> {
-        let what = what.as_ref();
-        let Some(place) = self.place else { return Err(Stop::Failed(format!("template: {}: {what}", self.name))) };
-        let (at, shown) = match place {
-            Place::Expr(expr) => (expr.at, expr.to_string()),
-            Place::Command(command) => (command.at, command.to_string()),
-            Place::Pipeline(pipeline) => (pipeline.at, pipeline.to_string()),
-            Place::Print(pipeline) => (pipeline.at, format!("{{{{{pipeline}}}}}")),
-            Place::Call(at, name, data) => (at, ShownCall(name, data).to_string()),
+impl<'a> TemplateExecutor<'a> {
+    fn fail<T>(&self, detail: impl AsRef<str>) -> ExecResult<T> {
+        let detail = detail.as_ref();
+        let Some(site) = self.site else {
+            return Err(ExecInterrupt::Failed(format!("template: {}: {detail}", self.name)));
+        };
+        let (at, shown) = match site {
+            ErrorSite::Expr(expr) => (expr.offset, expr.to_string()),
+            ErrorSite::Command(command) => (command.offset, command.to_string()),
+            ErrorSite::Pipeline(pipeline) => (pipeline.offset, pipeline.to_string()),
+            ErrorSite::Print(pipeline) => (pipeline.offset, format!("{{{{{pipeline}}}}}")),
+            ErrorSite::Call(at, name, data) => (at, TemplateCallDisplay(name, data).to_string()),
         };
         let before = &self.text[..at];
         let line = 1 + before.matches('\n').count();
         let column = before.rfind('\n').map_or(at, |newline| at - newline - 1);
         let (name, template) = (self.name, Quoted(self.template));
-        let message = format!("template: {name}:{line}:{column}: executing {template} at <{shown}>: {what}");
-        Err(Stop::Failed(message))
+        let message = format!("template: {name}:{line}:{column}: executing {template} at <{shown}>: {detail}");
+        Err(ExecInterrupt::Failed(message))
     }
 
-    fn walk(&mut self, nodes: &'a [Node], dot: &Value) -> Done<()> {
-        if self.depth == DEEPEST {
-            return self.fail(format!("exceeded maximum template depth ({DEEPEST})"));
+    fn walk(&mut self, nodes: &'a [Node], dot: &Value) -> ExecResult<()> {
+        if self.depth == MAX_DEPTH {
+            return self.fail(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
         self.depth += 1;
-        let done = self.each(nodes, dot);
+        let result = self.walk_nodes(nodes, dot);
         self.depth -= 1;
-        done
+        result
     }
 
-    fn each(&mut self, nodes: &'a [Node], dot: &Value) -> Done<()> {
+    fn walk_nodes(&mut self, nodes: &'a [Node], dot: &Value) -> ExecResult<()> {
         for node in nodes {
             self.steps += 1;
-            if self.steps > MOST_STEPS || self.out.len() > MOST_BYTES {
-                return self.fail(format!("more than {MOST_STEPS} steps or {MOST_BYTES} bytes"));
+            if self.steps > MAX_STEPS || self.out.len() > MAX_OUTPUT_BYTES {
+                return self.fail(format!("more than {MAX_STEPS} steps or {MAX_OUTPUT_BYTES} bytes"));
             }
             match node {
                 Node::Text(text) => self.out.push_str(text),
                 Node::Print(pipeline) => {
                     let value = self.pipeline(dot, pipeline)?;
                     if pipeline.variables.is_empty() {
-                        self.place = Some(Place::Print(pipeline));
+                        self.site = Some(ErrorSite::Print(pipeline));
                         print_result(&mut self.out, &value);
                     }
                 }
@@ -125,14 +133,14 @@ impl<'a> State<'a> {
                 Node::With(branch) => self.branch(branch, dot, true)?,
                 Node::Range(branch) => self.range(branch, dot)?,
                 Node::Template(at, name, data) => self.call_template((*at, name, data.as_ref()), dot)?,
-                Node::Break => return Err(Stop::Break),
-                Node::Continue => return Err(Stop::Continue),
+                Node::Break => return Err(ExecInterrupt::Break),
+                Node::Continue => return Err(ExecInterrupt::Continue),
             }
         }
         Ok(())
     }
 
-    fn branch(&mut self, branch: &'a Branch, dot: &Value, with: bool) -> Done<()> {
+    fn branch(&mut self, branch: &'a Branch, dot: &Value, with: bool) -> ExecResult<()> {
         let mark = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         match value.is_true() {
@@ -143,7 +151,7 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    fn range(&mut self, branch: &'a Branch, dot: &Value) -> Done<()> {
+    fn range(&mut self, branch: &'a Branch, dot: &Value) -> ExecResult<()> {
         let mark = self.variables.len();
         let over = self.pipeline(dot, &branch.pipeline)?;
         let Some(items) = items(&over) else {
@@ -162,11 +170,11 @@ impl<'a> State<'a> {
             for (name, value) in names.iter().zip(values) {
                 self.set(name, value);
             }
-            let done = self.walk(&branch.body, &item);
+            let result = self.walk(&branch.body, &item);
             self.variables.truncate(inner);
-            match done {
-                Err(Stop::Break) => break,
-                Ok(()) | Err(Stop::Continue) => {}
+            match result {
+                Err(ExecInterrupt::Break) => break,
+                Ok(()) | Err(ExecInterrupt::Continue) => {}
                 Err(stop) => return Err(stop),
             }
         }
@@ -174,9 +182,13 @@ impl<'a> State<'a> {
         Ok(())
     }
 
-    fn call_template(&mut self, (at, name, data): (usize, &'a str, Option<&'a Pipeline>), dot: &Value) -> Done<()> {
-        self.place = Some(Place::Call(at, name, data));
-        let trees: &'a Trees = self.trees;
+    fn call_template(
+        &mut self,
+        (at, name, data): (usize, &'a str, Option<&'a Pipeline>),
+        dot: &Value,
+    ) -> ExecResult<()> {
+        self.site = Some(ErrorSite::Call(at, name, data));
+        let trees: &'a ParsedTemplate = self.trees;
         let Some(body) = trees.defined.get(name) else {
             return self.fail(format!("template {} not defined", Quoted(name)));
         };
@@ -197,8 +209,8 @@ impl<'a> State<'a> {
         }
     }
 
-    fn pipeline(&mut self, dot: &Value, pipeline: &'a Pipeline) -> Done<Value> {
-        self.place = Some(Place::Pipeline(pipeline));
+    fn pipeline(&mut self, dot: &Value, pipeline: &'a Pipeline) -> ExecResult<Value> {
+        self.site = Some(ErrorSite::Pipeline(pipeline));
         let mut value = None;
         for command in &pipeline.commands {
             value = Some(self.command(dot, command, value)?);
@@ -213,53 +225,61 @@ impl<'a> State<'a> {
         Ok(value)
     }
 
-    fn command(&mut self, dot: &Value, command: &'a Command, last: Option<Value>) -> Done<Value> {
-        let Some((first, arguments)) = command.words.split_first() else { return Ok(Value::Missing) };
-        match &first.what {
-            What::Function(name) => {
-                self.place = Some(Place::Expr(first));
-                self.call(dot, (name, Place::Command(command)), arguments, last)
+    fn command(&mut self, dot: &Value, command: &'a Command, last: Option<Value>) -> ExecResult<Value> {
+        let Some((first, arguments)) = command.operands.split_first() else { return Ok(Value::Missing) };
+        match &first.kind {
+            TemplateExprKind::Function(name) => {
+                self.site = Some(ErrorSite::Expr(first));
+                self.call(dot, (name, ErrorSite::Command(command)), arguments, last)
             }
-            What::Field(_) | What::Chain(..) | What::Variable(..) => self.fielded(dot, first, arguments, last),
-            What::Pipeline(inner) => {
+            TemplateExprKind::Field(_) | TemplateExprKind::Chain(..) | TemplateExprKind::Variable(..) => {
+                self.field_chain(dot, first, arguments, last)
+            }
+            TemplateExprKind::Pipeline(inner) => {
                 self.not_a_function(first, arguments, last.is_some())?;
                 self.pipeline(dot, inner)
             }
-            what => {
-                self.place = Some(Place::Expr(first));
+            other => {
+                self.site = Some(ErrorSite::Expr(first));
                 self.not_a_function(first, arguments, last.is_some())?;
-                match what {
-                    What::Nil => self.fail("nil is not a command"),
+                match other {
+                    TemplateExprKind::Nil => self.fail("nil is not a command"),
                     _ => self.constant(dot, first),
                 }
             }
         }
     }
 
-    fn not_a_function(&self, first: &Expr, arguments: &[Expr], has_last: bool) -> Done<()> {
+    fn not_a_function(&self, first: &Expr, arguments: &[Expr], has_last: bool) -> ExecResult<()> {
         if arguments.is_empty() && !has_last {
             return Ok(());
         }
         self.fail(format!("can't give argument to non-function {first}"))
     }
 
-    fn constant(&self, dot: &Value, expr: &Expr) -> Done<Value> {
-        Ok(match &expr.what {
-            What::Dot => dot.clone(),
-            What::Bool(b) => Value::Bool(*b),
-            What::Int(n, _) => Value::Int(*n),
-            What::Float(v, _) => Value::Float(*v),
-            What::Text(text, _) => Value::text(&**text),
+    fn constant(&self, dot: &Value, expr: &Expr) -> ExecResult<Value> {
+        Ok(match &expr.kind {
+            TemplateExprKind::Dot => dot.clone(),
+            TemplateExprKind::Bool(b) => Value::Bool(*b),
+            TemplateExprKind::Int(n, _) => Value::Int(*n),
+            TemplateExprKind::Float(v, _) => Value::Float(*v),
+            TemplateExprKind::Text(text, _) => Value::text(&**text),
             _ => return self.fail(format!("can't evaluate command {}", Quoted(&expr.to_string()))),
         })
     }
 
     /// Evaluates a field, variable or field chain. The last name may be a method with arguments.
-    fn fielded(&mut self, dot: &Value, expr: &'a Expr, arguments: &'a [Expr], last: Option<Value>) -> Done<Value> {
-        self.place = Some(Place::Expr(expr));
-        let (mut value, names): (Value, &'a [Box<str>]) = match &expr.what {
-            What::Field(names) => (dot.clone(), names),
-            What::Variable(name, names) => {
+    fn field_chain(
+        &mut self,
+        dot: &Value,
+        expr: &'a Expr,
+        arguments: &'a [Expr],
+        last: Option<Value>,
+    ) -> ExecResult<Value> {
+        self.site = Some(ErrorSite::Expr(expr));
+        let (mut value, names): (Value, &'a [Box<str>]) = match &expr.kind {
+            TemplateExprKind::Field(names) => (dot.clone(), names),
+            TemplateExprKind::Variable(name, names) => {
                 let known = self.variables.iter().rev().find(|(known, _)| *known == &**name);
                 let value = known.map_or(Value::Missing, |(_, value)| value.clone());
                 if names.is_empty() {
@@ -268,7 +288,7 @@ impl<'a> State<'a> {
                 }
                 (value, names)
             }
-            What::Chain(of, names) => (self.argument(dot, of, Kind::Any)?, names),
+            TemplateExprKind::Chain(of, names) => (self.argument(dot, of, ParamType::Any)?, names),
             _ => return self.fail("no fields"),
         };
         let Some((method, fields)) = names.split_last() else { return Ok(value) };
@@ -279,19 +299,19 @@ impl<'a> State<'a> {
         if let Value::Time(_) | Value::Duration(_) = value {
             let mut values = Vec::new();
             for argument in arguments {
-                values.push(self.argument(dot, argument, Kind::Any)?);
+                values.push(self.argument(dot, argument, ParamType::Any)?);
             }
             values.extend(last);
-            return match method_of(&value, method, &values) {
+            return match call_method(&value, method, &values) {
                 Ok(Some(value)) => Ok(value),
                 Ok(None) => self.fail(format!("can't evaluate field {method} in type {}", value.type_name())),
-                Err(why) => self.fail(why),
+                Err(reason) => self.fail(reason),
             };
         }
         self.field(&value, method, has_arguments)
     }
 
-    fn field(&self, of: &Value, name: &str, has_arguments: bool) -> Done<Value> {
+    fn field(&self, of: &Value, name: &str, has_arguments: bool) -> ExecResult<Value> {
         let is_map = matches!(of, Value::Strings(_) | Value::Arguments(_));
         let found = match of {
             Value::Missing | Value::Nil => return Ok(Value::Missing),
@@ -320,29 +340,33 @@ impl<'a> State<'a> {
     }
 
     /// Evaluates an argument for a parameter of this kind.
-    fn argument(&mut self, dot: &Value, expr: &'a Expr, kind: Kind) -> Done<Value> {
-        self.place = Some(Place::Expr(expr));
-        let value = match &expr.what {
-            What::Dot => dot.clone(),
-            What::Nil if kind == Kind::Any => return Ok(Value::Nil),
-            What::Nil => return self.fail(format!("cannot assign nil to {}", kind.type_name())),
-            What::Field(_) | What::Variable(..) | What::Chain(..) => self.fielded(dot, expr, &[], None)?,
-            What::Pipeline(inner) => self.pipeline(dot, inner)?,
-            What::Function(name) => self.call(dot, (name, Place::Expr(expr)), &[], None)?,
-            What::Text(..) if matches!(kind, Kind::Any | Kind::Text) => return self.constant(dot, expr),
-            _ if kind == Kind::Any => return self.constant(dot, expr),
-            _ if kind == Kind::Text => return self.fail(format!("expected string; found {expr}")),
+    fn argument(&mut self, dot: &Value, expr: &'a Expr, kind: ParamType) -> ExecResult<Value> {
+        self.site = Some(ErrorSite::Expr(expr));
+        let value = match &expr.kind {
+            TemplateExprKind::Dot => dot.clone(),
+            TemplateExprKind::Nil if kind == ParamType::Any => return Ok(Value::Nil),
+            TemplateExprKind::Nil => return self.fail(format!("cannot assign nil to {}", kind.type_name())),
+            TemplateExprKind::Field(_) | TemplateExprKind::Variable(..) | TemplateExprKind::Chain(..) => {
+                self.field_chain(dot, expr, &[], None)?
+            }
+            TemplateExprKind::Pipeline(inner) => self.pipeline(dot, inner)?,
+            TemplateExprKind::Function(name) => self.call(dot, (name, ErrorSite::Expr(expr)), &[], None)?,
+            TemplateExprKind::Text(..) if matches!(kind, ParamType::Any | ParamType::Text) => {
+                return self.constant(dot, expr);
+            }
+            _ if kind == ParamType::Any => return self.constant(dot, expr),
+            _ if kind == ParamType::Text => return self.fail(format!("expected string; found {expr}")),
             _ => return self.fail(format!("can't handle {expr} for arg of type {}", kind.type_name())),
         };
-        self.checked(value, kind)
+        self.check_type(value, kind)
     }
 
     /// Checks a value against the parameter's type.
-    fn checked(&self, value: Value, kind: Kind) -> Done<Value> {
+    fn check_type(&self, value: Value, kind: ParamType) -> ExecResult<Value> {
         match (&value, kind) {
-            (Value::Missing, Kind::Any) => Ok(Value::Nil),
-            (_, Kind::Any) | (Value::Text(_), Kind::Text) => Ok(value),
-            (Value::Samples(_), Kind::Samples) | (Value::Sample(_), Kind::Sample) => Ok(value),
+            (Value::Missing, ParamType::Any) => Ok(Value::Nil),
+            (_, ParamType::Any) | (Value::Text(_), ParamType::Text) => Ok(value),
+            (Value::Samples(_), ParamType::Samples) | (Value::Sample(_), ParamType::Sample) => Ok(value),
             (Value::Missing | Value::Nil, _) => self.fail(format!("invalid value; expected {}", kind.type_name())),
             _ => {
                 let (want, have) = (kind.type_name(), value.type_name());
@@ -354,15 +378,15 @@ impl<'a> State<'a> {
     fn call(
         &mut self,
         dot: &Value,
-        (name, whole): (&'a str, Place<'a>),
+        (name, call_site): (&'a str, ErrorSite<'a>),
         arguments: &'a [Expr],
         last: Option<Value>,
-    ) -> Done<Value> {
+    ) -> ExecResult<Value> {
         let Some(function) = functions::named(name) else {
             return self.fail(format!("{} is not a defined function", Quoted(name)));
         };
         let (given, fixed) = (arguments.len() + usize::from(last.is_some()), function.fixed.len());
-        match function.more {
+        match function.is_variadic {
             true if given < fixed => {
                 let have = arguments.len();
                 return self.fail(format!("wrong number of args for {name}: want at least {fixed} got {have}"));
@@ -376,27 +400,27 @@ impl<'a> State<'a> {
         if let "and" | "or" = name {
             let mut value = Value::Missing;
             for argument in arguments {
-                value = self.argument(dot, argument, Kind::Any)?;
+                value = self.argument(dot, argument, ParamType::Any)?;
                 if value.is_true() == (name == "or") {
                     return Ok(value);
                 }
             }
             return Ok(last.unwrap_or(value));
         }
-        let kind = |at: usize| function.fixed.get(at).copied().unwrap_or(Kind::Any);
+        let kind = |at: usize| function.fixed.get(at).copied().unwrap_or(ParamType::Any);
         let mut values = Vec::with_capacity(given);
         for (at, argument) in arguments.iter().enumerate() {
             values.push(self.argument(dot, argument, kind(at))?);
         }
         if let Some(last) = last {
-            values.push(self.checked(last, kind(given - 1))?);
+            values.push(self.check_type(last, kind(given - 1))?);
         }
         match (function.run)(&values, self.context) {
             Ok(value) => Ok(value),
-            Err(functions::Failure::Needs(query)) => Err(Stop::Needs(query)),
-            Err(functions::Failure::Wrong(why)) => {
-                self.place = Some(whole);
-                self.fail(format!("error calling {name}: {why}"))
+            Err(functions::FunctionError::NeedsQuery(query)) => Err(ExecInterrupt::NeedsQuery(query)),
+            Err(functions::FunctionError::Failed(reason)) => {
+                self.site = Some(call_site);
+                self.fail(format!("error calling {name}: {reason}"))
             }
         }
     }
@@ -412,7 +436,7 @@ fn items(of: &Value) -> Option<Vec<(Value, Value)>> {
         Value::Samples(samples) => numbered(samples.iter().map(|sample| Value::Sample(Arc::clone(sample))).collect()),
         Value::Strings(map) => map.iter().map(|(k, v)| (Value::text(&**k), Value::text(&**v))).collect(),
         Value::Arguments(map) => keyed(map),
-        Value::Int(n) if *n <= MOST_NUMBERS => (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect(),
+        Value::Int(n) if *n <= MAX_RANGE_COUNT => (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect(),
         _ => return None,
     })
 }

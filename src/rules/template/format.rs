@@ -10,7 +10,7 @@ use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision};
 
 /// Maximum literal width or precision, in characters.
-const WIDEST: usize = 10_000;
+const MAX_WIDTH: usize = 10_000;
 
 /// Appends the result of an action. Go dereferences pointers there, so a sample has no leading `&`.
 pub fn print_result(out: &mut String, value: &Value) {
@@ -101,7 +101,7 @@ pub fn sprintln(values: &[Value]) -> String {
 
 /// The flags, width and precision of a verb.
 #[derive(Debug, Clone, Copy, Default)]
-struct Flags {
+struct FormatFlags {
     plus: bool,
     minus: bool,
     sharp: bool,
@@ -118,7 +118,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
     while let Some(percent) = rest.find('%') {
         out.push_str(&rest[..percent]);
         rest = &rest[percent + 1..];
-        let mut flags = Flags::default();
+        let mut flags = FormatFlags::default();
         while let Some(flag) = rest.chars().next().filter(|c| "+-# 0".contains(*c)) {
             match flag {
                 '+' => flags.plus = true,
@@ -130,7 +130,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
             rest = &rest[1..];
         }
         let mut number = |rest: &mut &str, next: &mut usize| {
-            reordered |= choose(rest, next, values.len());
+            reordered |= parse_argument_index(rest, next, values.len());
             match rest.strip_prefix('*') {
                 Some(after) => {
                     *rest = after;
@@ -148,7 +148,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
             rest = after;
             flags.precision = Some(number(&mut rest, &mut next).unwrap_or(0));
         }
-        reordered |= choose(&mut rest, &mut next, values.len());
+        reordered |= parse_argument_index(&mut rest, &mut next, values.len());
         let Some(verb) = rest.chars().next() else {
             out.push_str("%!(NOVERB)");
             break;
@@ -159,7 +159,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
             continue;
         }
         match values.get(next) {
-            Some(value) => one(&mut out, flags, verb, value),
+            Some(value) => format_value(&mut out, flags, verb, value),
             None => out.push_str(&format!("%!{verb}(MISSING)")),
         }
         next += 1;
@@ -176,7 +176,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
 }
 
 /// Parses an explicit argument index, `[n]`, and returns whether there was one.
-fn choose(rest: &mut &str, next: &mut usize, values: usize) -> bool {
+fn parse_argument_index(rest: &mut &str, next: &mut usize, values: usize) -> bool {
     let Some((index, after)) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) else { return false };
     let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=values).contains(index)) else { return false };
     (*rest, *next) = (after, index - 1);
@@ -187,11 +187,11 @@ fn digits(rest: &mut &str) -> Option<usize> {
     let len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, after) = rest.split_at(len);
     *rest = after;
-    number.parse().ok().map(|n: usize| n.min(WIDEST))
+    number.parse().ok().map(|n: usize| n.min(MAX_WIDTH))
 }
 
 /// Appends one value.
-fn one(out: &mut String, flags: Flags, verb: char, value: &Value) {
+fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Value) {
     let text = match (verb, value) {
         ('T', value) => Some(value.type_name().to_owned()),
         (_, Value::Nil | Value::Missing) if verb == 'v' => Some("<nil>".into()),
@@ -217,24 +217,24 @@ fn one(out: &mut String, flags: Flags, verb: char, value: &Value) {
     }
 }
 
-fn wrong_verb(out: &mut String, flags: Flags, verb: char, value: &Value) {
+fn wrong_verb(out: &mut String, flags: FormatFlags, verb: char, value: &Value) {
     if let Value::Nil | Value::Missing = value {
         return out.push_str(&format!("%!{verb}(<nil>)"));
     }
     out.push_str(&format!("%!{verb}({}=", value.type_name()));
-    one(out, flags, 'v', value);
+    format_value(out, flags, 'v', value);
     out.push(')');
 }
 
 /// Appends text padded to the requested width.
-fn pad(out: &mut String, flags: Flags, text: &str) {
+fn pad(out: &mut String, flags: FormatFlags, text: &str) {
     let missing = flags.width.unwrap_or(0).saturating_sub(text.chars().count());
     let fill = if flags.zero { "0" } else { " " }.repeat(missing);
     if flags.minus { out.extend([text, &fill]) } else { out.extend([fill.as_str(), text]) }
 }
 
 /// Appends a padded number. The sign precedes any zero padding.
-fn pad_number(out: &mut String, flags: Flags, is_negative: bool, unsigned: &str) {
+fn pad_number(out: &mut String, flags: FormatFlags, is_negative: bool, unsigned: &str) {
     let sign = match (is_negative, flags.plus, flags.space) {
         (true, ..) => "-",
         (_, true, _) => "+",
@@ -248,7 +248,7 @@ fn pad_number(out: &mut String, flags: Flags, is_negative: bool, unsigned: &str)
     pad(out, flags, &format!("{sign}{unsigned}"));
 }
 
-fn float(out: &mut String, flags: Flags, verb: char, v: f64) {
+fn float(out: &mut String, flags: FormatFlags, verb: char, v: f64) {
     if !matches!(verb, 'v' | 'g' | 'G' | 'e' | 'E' | 'f' | 'F' | 'x' | 'X') {
         return wrong_verb(out, flags, verb, &Value::Float(v));
     }
@@ -259,7 +259,7 @@ fn float(out: &mut String, flags: Flags, verb: char, v: f64) {
             (_, true, _) => "+Inf",
             _ => "-Inf",
         };
-        return pad(out, Flags { zero: false, ..flags }, text);
+        return pad(out, FormatFlags { zero: false, ..flags }, text);
     }
     let positive = v.abs();
     let text = match verb {
@@ -308,7 +308,7 @@ fn hexadecimal(v: f64, precision: Option<usize>) -> String {
     format!("0x{}{point}{fraction}p{sign}{:02}", mantissa >> 52, exponent.abs())
 }
 
-fn integer(out: &mut String, flags: Flags, verb: char, n: i128, value: &Value) {
+fn integer(out: &mut String, flags: FormatFlags, verb: char, n: i128, value: &Value) {
     let positive = n.unsigned_abs();
     let digits = match verb {
         'v' | 'd' => positive.to_string(),

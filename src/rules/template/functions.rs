@@ -17,37 +17,37 @@ use crate::model::regexp::{Search, SyntaxError};
 use crate::model::time::parse_duration_ms;
 
 /// Looks up the result of a template query. Returns `None` if the query has not run yet.
-pub type Answers<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
+pub type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
 
 /// The inputs available to functions besides their arguments.
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub struct FunctionContext<'a> {
     /// The evaluation time.
     pub now_ms: i64,
     /// The cluster's external URL. Functions that need it fail if it is `None`.
     pub external_url: Option<&'a str>,
-    pub answers: Answers<'a>,
+    pub query_lookup: QueryLookup<'a>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Failure {
-    Wrong(String),
+pub enum FunctionError {
+    Failed(String),
     /// The result of this query is missing.
-    Needs(String),
+    NeedsQuery(String),
 }
 
-type Outcome = Result<Value, Failure>;
+type FunctionResult = Result<Value, FunctionError>;
 
 /// The type of a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ParamType {
     Any,
     Text,
     Samples,
     Sample,
 }
 
-impl Kind {
+impl ParamType {
     /// The Go type name.
     pub fn type_name(self) -> &'static str {
         match self {
@@ -60,12 +60,12 @@ impl Kind {
 }
 
 #[derive(Clone, Copy)]
-pub struct Function {
+pub struct TemplateFunction {
     /// The types of the required parameters.
-    pub fixed: &'static [Kind],
+    pub fixed: &'static [ParamType],
     /// Whether more arguments may follow.
-    pub more: bool,
-    pub run: fn(&[Value], &Context<'_>) -> Outcome,
+    pub is_variadic: bool,
+    pub run: fn(&[Value], &FunctionContext<'_>) -> FunctionResult,
 }
 
 /// Whether there is a function of this name.
@@ -74,9 +74,9 @@ pub fn exists(name: &str) -> bool {
 }
 
 /// Looks up a Prometheus function or a Go built-in.
-pub fn named(name: &str) -> Option<Function> {
-    use Kind::{Any, Sample, Samples, Text};
-    let function = |fixed, run| Some(Function { fixed, more: false, run });
+pub fn named(name: &str) -> Option<TemplateFunction> {
+    use ParamType::{Any, Sample, Samples, Text};
+    let function = |fixed, run| Some(TemplateFunction { fixed, is_variadic: false, run });
     match name {
         "query" => function(&[Text], query),
         "first" => function(&[Samples], first),
@@ -88,14 +88,14 @@ pub fn named(name: &str) -> Option<Function> {
             function(&[Sample], |a, _| Ok(Value::text(sample(&a[0])?.labels.get("__value__").map_or("", |v| v))))
         }
         "sortByLabel" => function(&[Text, Samples], sort_by_label),
-        "args" => Some(Function { fixed: &[], more: true, run: arguments }),
+        "args" => Some(TemplateFunction { fixed: &[], is_variadic: true, run: arguments }),
         "match" => function(&[Text, Text], |a, _| {
-            let pattern = Search::new(text(&a[0])).map_err(|e| Failure::Wrong(e.to_string()))?;
+            let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(e.to_string()))?;
             Ok(Value::Bool(pattern.is_match(text(&a[1]))))
         }),
         "reReplaceAll" => function(&[Text, Text, Text], |a, _| {
-            let wrong = |e: SyntaxError| format!("regexp: Compile(`{}`): {e}", text(&a[0]));
-            let pattern = Search::new(text(&a[0])).map_err(|e| Failure::Wrong(wrong(e)))?;
+            let invalid = |e: SyntaxError| format!("regexp: Compile(`{}`): {e}", text(&a[0]));
+            let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(invalid(e)))?;
             Ok(Value::text(pattern.replace_all(text(&a[2]), text(&a[1]))))
         }),
         "safeHtml" => function(&[Text], |a, _| Ok(a[0].clone())),
@@ -116,13 +116,13 @@ pub fn named(name: &str) -> Option<Function> {
         "humanize" => function(&[Any], |a, _| Ok(Value::text(humanize(float(&a[0])?)))),
         "humanize1024" => function(&[Any], |a, _| Ok(Value::text(humanize1024(float(&a[0])?)))),
         "humanizeDuration" => function(&[Any], |a, _| Ok(Value::text(humanize_duration(float(&a[0])?)))),
-        "humanizePercentage" => function(&[Any], |a, _| Ok(Value::text(four(float(&a[0])? * 100.0) + "%"))),
+        "humanizePercentage" => function(&[Any], |a, _| Ok(Value::text(four_digits(float(&a[0])? * 100.0) + "%"))),
         "humanizeTimestamp" => function(&[Any], humanize_timestamp),
         "toTime" => {
             function(&[Any], |a, _| Ok(Value::Time(nanoseconds(float(&a[0])?, "timestamp")? / 1_000_000 * 1_000_000)))
         }
         "toDuration" => function(&[Any], |a, _| Ok(Value::Duration(nanoseconds(float(&a[0])?, "duration")?))),
-        _ => builtins::named(name),
+        _ => builtins::lookup(name),
     }
 }
 
@@ -131,10 +131,10 @@ pub(super) fn text(value: &Value) -> &str {
     if let Value::Text(text) = value { text } else { "" }
 }
 
-fn sample(value: &Value) -> Result<&Sample, Failure> {
+fn sample(value: &Value) -> Result<&Sample, FunctionError> {
     match value {
         Value::Sample(sample) => Ok(sample),
-        _ => Err(Failure::Wrong("no sample".into())),
+        _ => Err(FunctionError::Failed("no sample".into())),
     }
 }
 
@@ -142,34 +142,34 @@ fn samples(value: &Value) -> &[Arc<Sample>] {
     if let Value::Samples(samples) = value { samples } else { &[] }
 }
 
-fn query(arguments: &[Value], context: &Context<'_>) -> Outcome {
+fn query(arguments: &[Value], context: &FunctionContext<'_>) -> FunctionResult {
     let query = text(&arguments[0]);
-    match (context.answers)(query) {
+    match (context.query_lookup)(query) {
         Some(Ok(samples)) => Ok(Value::Samples(samples)),
-        Some(Err(why)) => Err(Failure::Wrong(why)),
-        None => Err(Failure::Needs(query.to_owned())),
+        Some(Err(message)) => Err(FunctionError::Failed(message)),
+        None => Err(FunctionError::NeedsQuery(query.to_owned())),
     }
 }
 
-fn first(arguments: &[Value], _: &Context<'_>) -> Outcome {
-    let none = || Failure::Wrong("first() called on vector with no elements".into());
+fn first(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+    let none = || FunctionError::Failed("first() called on vector with no elements".into());
     samples(&arguments[0]).first().map(|first| Value::Sample(Arc::clone(first))).ok_or_else(none)
 }
 
-fn sort_by_label(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn sort_by_label(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
     let (name, mut sorted) = (text(&arguments[0]), samples(&arguments[1]).to_vec());
     sorted.sort_by(|a, b| a.labels.get(name).cmp(&b.labels.get(name)));
     Ok(Value::Samples(Arc::new(sorted)))
 }
 
-fn arguments(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn arguments(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
     let named = arguments.iter().enumerate().map(|(i, value)| (format!("arg{i}"), value.clone()));
     Ok(Value::Arguments(Arc::new(named.collect::<BTreeMap<_, _>>())))
 }
 
-fn external_url<'a>(context: &Context<'a>) -> Result<&'a str, Failure> {
+fn external_url<'a>(context: &FunctionContext<'a>) -> Result<&'a str, FunctionError> {
     // This is Prometheus's error when it has no external URL.
-    let none = || Failure::Wrong("runtime error: invalid memory address or nil pointer dereference".into());
+    let none = || FunctionError::Failed("runtime error: invalid memory address or nil pointer dereference".into());
     context.external_url.ok_or_else(none)
 }
 
@@ -179,7 +179,7 @@ fn path_of(url: &str) -> &str {
 }
 
 /// Converts a value to a float.
-fn float(value: &Value) -> Result<f64, Failure> {
+fn float(value: &Value) -> Result<f64, FunctionError> {
     match value {
         Value::Float(v) => Ok(*v),
         Value::Int(n) => Ok(*n as f64),
@@ -192,20 +192,20 @@ fn float(value: &Value) -> Result<f64, Failure> {
                 "nan" => Some(f64::NAN),
                 _ => None,
             };
-            let wrong = || format!("strconv.ParseFloat: parsing {}: invalid syntax", Quoted(text));
-            special.or_else(|| parse_float(text)).ok_or_else(|| Failure::Wrong(wrong()))
+            let invalid = || format!("strconv.ParseFloat: parsing {}: invalid syntax", Quoted(text));
+            special.or_else(|| parse_float(text)).ok_or_else(|| FunctionError::Failed(invalid()))
         }
-        other => Err(Failure::Wrong(format!("can't convert {} to float", other.type_name()))),
+        other => Err(FunctionError::Failed(format!("can't convert {} to float", other.type_name()))),
     }
 }
 
 /// Formats with four significant digits.
-fn four(v: f64) -> String {
+fn four_digits(v: f64) -> String {
     format_g_precision(v, 4)
 }
 
 /// Scales a number down to between 1 and `base`, and returns it with its unit prefix.
-fn scaled(mut v: f64, base: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
+fn scale_down(mut v: f64, base: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
         if v.abs() < base {
@@ -217,7 +217,7 @@ fn scaled(mut v: f64, base: f64, prefixes: &[&'static str]) -> (f64, &'static st
 }
 
 /// Scales up a number below 1, and returns it with its unit prefix.
-fn magnified(mut v: f64) -> (f64, &'static str) {
+fn scale_up(mut v: f64) -> (f64, &'static str) {
     let mut prefix = "";
     for next in ["m", "u", "n", "p", "f", "a", "z", "y"] {
         if v.abs() >= 1.0 {
@@ -230,40 +230,40 @@ fn magnified(mut v: f64) -> (f64, &'static str) {
 
 fn humanize(v: f64) -> String {
     if v == 0.0 || !v.is_finite() {
-        return four(v);
+        return four_digits(v);
     }
     let (v, prefix) = match v.abs() >= 1.0 {
-        true => scaled(v, 1000.0, &["k", "M", "G", "T", "P", "E", "Z", "Y"]),
-        false => magnified(v),
+        true => scale_down(v, 1000.0, &["k", "M", "G", "T", "P", "E", "Z", "Y"]),
+        false => scale_up(v),
     };
-    four(v) + prefix
+    four_digits(v) + prefix
 }
 
 fn humanize1024(v: f64) -> String {
     if v.abs() <= 1.0 || !v.is_finite() {
-        return four(v);
+        return four_digits(v);
     }
-    let (v, prefix) = scaled(v, 1024.0, &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"]);
-    four(v) + prefix
+    let (v, prefix) = scale_down(v, 1024.0, &["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"]);
+    four_digits(v) + prefix
 }
 
 fn humanize_duration(v: f64) -> String {
     if !v.is_finite() {
-        return four(v);
+        return four_digits(v);
     }
     if v == 0.0 {
         return "0s".into();
     }
     if v.abs() < 1.0 {
-        let (v, prefix) = magnified(v);
-        return format!("{}{prefix}s", four(v));
+        let (v, prefix) = scale_up(v);
+        return format!("{}{prefix}s", four_digits(v));
     }
     let (sign, v) = if v < 0.0 { ("-", -v) } else { ("", v) };
     // Matches Go's conversion on overflow.
     let whole = if v >= 9_223_372_036_854_775_808.0 { i64::MIN } else { v as i64 };
     let (seconds, minutes, hours, days) = (whole % 60, whole / 60 % 60, whole / 3600 % 24, whole / 86_400);
     match (days, hours, minutes) {
-        (0, 0, 0) => format!("{sign}{}s", four(v)),
+        (0, 0, 0) => format!("{sign}{}s", four_digits(v)),
         (0, 0, _) => format!("{sign}{minutes}m {seconds}s"),
         (0, _, _) => format!("{sign}{hours}h {minutes}m {seconds}s"),
         _ => format!("{sign}{days}d {hours}h {minutes}m {seconds}s"),
@@ -271,32 +271,32 @@ fn humanize_duration(v: f64) -> String {
 }
 
 /// Converts seconds to nanoseconds.
-fn nanoseconds(seconds: f64, what: &str) -> Result<i64, Failure> {
+fn nanoseconds(seconds: f64, quantity: &str) -> Result<i64, FunctionError> {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     let ns = seconds * 1e9;
     if !(-LIMIT..LIMIT).contains(&ns) {
         let seconds = format_g(seconds);
-        let why = format!("{seconds} cannot be represented as a nanoseconds {what} since it overflows int64");
-        return Err(Failure::Wrong(why));
+        let message = format!("{seconds} cannot be represented as a nanoseconds {quantity} since it overflows int64");
+        return Err(FunctionError::Failed(message));
     }
     Ok(ns as i64)
 }
 
-fn humanize_timestamp(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn humanize_timestamp(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
     let v = float(&arguments[0])?;
     if !v.is_finite() {
-        return Ok(Value::text(four(v)));
+        return Ok(Value::text(four_digits(v)));
     }
     // Prometheus truncates to milliseconds.
     let ms = nanoseconds(v, "timestamp")? / 1_000_000;
     Ok(Value::text(show_time(ms * 1_000_000)))
 }
 
-fn parse_duration(arguments: &[Value], _: &Context<'_>) -> Outcome {
+fn parse_duration(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
     let whole = text(&arguments[0]);
     let (sign, plain) = whole.strip_prefix('-').map_or((1.0, whole), |plain| (-1.0, plain));
-    let wrong = |_| Failure::Wrong(format!("not a valid duration string: {}", Quoted(whole)));
-    let ms = parse_duration_ms(plain).map_err(wrong)?;
+    let invalid = |_| FunctionError::Failed(format!("not a valid duration string: {}", Quoted(whole)));
+    let ms = parse_duration_ms(plain).map_err(invalid)?;
     Ok(Value::Float(sign * ms as f64 / 1000.0))
 }
 
@@ -366,6 +366,6 @@ fn title(text: &str) -> String {
 }
 
 /// Converts label pairs to a template map.
-pub fn strings<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Strings {
+pub fn string_map<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Strings {
     Arc::new(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }

@@ -13,7 +13,7 @@ const CLOSE: &str = "}}";
 const COMMENT: (&str, &str) = ("/*", "*/");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum TemplateTokenKind {
     Error,
     Eof,
     Text,
@@ -42,9 +42,9 @@ pub enum Kind {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
-    pub kind: Kind,
+    pub kind: TemplateTokenKind,
     /// Byte offset in the source.
-    pub at: usize,
+    pub offset: usize,
     /// Line number, starting at 1.
     pub line: usize,
     pub text: String,
@@ -55,11 +55,11 @@ const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "e
 
 impl Token {
     /// Formats the token for error messages.
-    pub fn shown(&self) -> String {
+    pub fn describe(&self) -> String {
         match self.kind {
-            Kind::Eof => "EOF".into(),
-            Kind::Error => self.text.clone(),
-            Kind::Dot | Kind::Nil | Kind::Keyword => format!("<{}>", self.text),
+            TemplateTokenKind::Eof => "EOF".into(),
+            TemplateTokenKind::Error => self.text.clone(),
+            TemplateTokenKind::Dot | TemplateTokenKind::Nil | TemplateTokenKind::Keyword => format!("<{}>", self.text),
             _ if self.text.len() > 10 => {
                 let cut: String = self.text.chars().take(10).collect();
                 format!("{}...", Quoted(&cut))
@@ -107,7 +107,12 @@ impl<'a> Lexer<'a> {
                 return token;
             }
             if self.ended {
-                return Token { kind: Kind::Eof, at: self.text.len(), line: self.line, text: String::new() };
+                return Token {
+                    kind: TemplateTokenKind::Eof,
+                    offset: self.text.len(),
+                    line: self.line,
+                    text: String::new(),
+                };
             }
             if self.in_action { self.action() } else { self.outside() }
         }
@@ -122,11 +127,11 @@ impl<'a> Lexer<'a> {
     }
 
     /// Emits the next `len` bytes as a token.
-    fn emit(&mut self, kind: Kind, len: usize) {
+    fn emit(&mut self, kind: TemplateTokenKind, len: usize) {
         let text = self.rest()[..len].to_owned();
         let (at, line) = (self.at, self.line);
         self.skip(len);
-        self.ready.push_back(Token { kind, at, line, text });
+        self.ready.push_back(Token { kind, offset: at, line, text });
     }
 
     fn skip(&mut self, len: usize) {
@@ -134,8 +139,13 @@ impl<'a> Lexer<'a> {
         self.at += len;
     }
 
-    fn fail(&mut self, what: impl Into<String>) {
-        self.ready.push_back(Token { kind: Kind::Error, at: self.at, line: self.line, text: what.into() });
+    fn fail(&mut self, message: impl Into<String>) {
+        self.ready.push_back(Token {
+            kind: TemplateTokenKind::Error,
+            offset: self.at,
+            line: self.line,
+            text: message.into(),
+        });
         self.ended = true;
     }
 
@@ -143,7 +153,7 @@ impl<'a> Lexer<'a> {
     fn outside(&mut self) {
         let Some(open) = self.rest().find(OPEN) else {
             if !self.rest().is_empty() {
-                self.emit(Kind::Text, self.rest().len());
+                self.emit(TemplateTokenKind::Text, self.rest().len());
             }
             self.ended = true;
             return;
@@ -151,7 +161,7 @@ impl<'a> Lexer<'a> {
         let trims = trims_left(&self.rest()[open + OPEN.len()..]);
         let kept = if trims { self.rest()[..open].trim_end_matches(is_space).len() } else { open };
         if kept > 0 {
-            self.emit(Kind::Text, kept);
+            self.emit(TemplateTokenKind::Text, kept);
         }
         self.skip(open - kept);
         let marker = if trims { 2 } else { 0 };
@@ -159,7 +169,7 @@ impl<'a> Lexer<'a> {
             self.skip(OPEN.len() + marker);
             return self.comment();
         }
-        self.emit(Kind::Open, OPEN.len());
+        self.emit(TemplateTokenKind::Open, OPEN.len());
         self.skip(marker);
         (self.in_action, self.parens) = (true, 0);
     }
@@ -198,40 +208,40 @@ impl<'a> Lexer<'a> {
                 return self.fail("unclosed left paren");
             }
             let (at, line) = (self.at, self.line);
-            self.ready.push_back(Token { kind: Kind::Close, at, line, text: CLOSE.into() });
+            self.ready.push_back(Token { kind: TemplateTokenKind::Close, offset: at, line, text: CLOSE.into() });
             return self.leave(len, trims);
         }
         let Some(c) = self.peek() else { return self.fail("unclosed action") };
         let follows = self.rest()[c.len_utf8()..].chars().next();
         match c {
             c if is_space(c) => self.space(),
-            '=' => self.emit(Kind::Assign, 1),
-            ':' if follows == Some('=') => self.emit(Kind::Declare, 2),
+            '=' => self.emit(TemplateTokenKind::Assign, 1),
+            ':' if follows == Some('=') => self.emit(TemplateTokenKind::Declare, 2),
             ':' => self.fail("expected :="),
-            '|' => self.emit(Kind::Pipe, 1),
-            '"' => self.quoted('"', Kind::Quoted, "unterminated quoted string"),
-            '\'' => self.quoted('\'', Kind::Rune, "unterminated character constant"),
+            '|' => self.emit(TemplateTokenKind::Pipe, 1),
+            '"' => self.quoted('"', TemplateTokenKind::Quoted, "unterminated quoted string"),
+            '\'' => self.quoted('\'', TemplateTokenKind::Rune, "unterminated character constant"),
             '`' => match self.rest()[1..].find('`') {
-                Some(end) => self.emit(Kind::Raw, end + 2),
+                Some(end) => self.emit(TemplateTokenKind::Raw, end + 2),
                 None => self.fail("unterminated raw quoted string"),
             },
-            '$' => self.name(Kind::Variable),
-            '.' if !follows.is_some_and(|c| c.is_ascii_digit()) => self.name(Kind::Field),
+            '$' => self.name(TemplateTokenKind::Variable),
+            '.' if !follows.is_some_and(|c| c.is_ascii_digit()) => self.name(TemplateTokenKind::Field),
             '.' | '+' | '-' | '0'..='9' => self.number(),
             c if is_alphanumeric(c) => self.identifier(),
             '(' => {
                 self.parens += 1;
-                self.emit(Kind::LeftParen, 1);
+                self.emit(TemplateTokenKind::LeftParen, 1);
             }
             ')' => {
                 let is_open = self.parens > 0;
                 self.parens = self.parens.saturating_sub(1);
-                self.emit(Kind::RightParen, 1);
+                self.emit(TemplateTokenKind::RightParen, 1);
                 if !is_open {
                     self.fail("unexpected right paren");
                 }
             }
-            c if c.is_ascii_graphic() => self.emit(Kind::Char, 1),
+            c if c.is_ascii_graphic() => self.emit(TemplateTokenKind::Char, 1),
             c => self.fail(format!("unrecognized character in action: {}", character(c))),
         }
     }
@@ -244,11 +254,11 @@ impl<'a> Lexer<'a> {
             len -= 1;
         }
         if len > 0 {
-            self.emit(Kind::Space, len);
+            self.emit(TemplateTokenKind::Space, len);
         }
     }
 
-    fn quoted(&mut self, quote: char, kind: Kind, unterminated: &str) {
+    fn quoted(&mut self, quote: char, kind: TemplateTokenKind, unterminated: &str) {
         let mut escaped = false;
         for (at, c) in self.rest().char_indices().skip(1) {
             match c {
@@ -263,16 +273,16 @@ impl<'a> Lexer<'a> {
     }
 
     /// Whether a name may end before `rest`.
-    fn ends(&self, rest: &str) -> bool {
+    fn is_terminator(&self, rest: &str) -> bool {
         let next = rest.chars().next();
         next.is_none_or(|c| is_space(c) || matches!(c, '.' | ',' | '|' | ':' | ')' | '(')) || rest.starts_with(CLOSE)
     }
 
     /// Scans a variable, a field or a lone dot.
-    fn name(&mut self, kind: Kind) {
+    fn name(&mut self, kind: TemplateTokenKind) {
         let rest = &self.rest()[1..];
-        if self.ends(rest) {
-            return self.emit(if kind == Kind::Field { Kind::Dot } else { kind }, 1);
+        if self.is_terminator(rest) {
+            return self.emit(if kind == TemplateTokenKind::Field { TemplateTokenKind::Dot } else { kind }, 1);
         }
         let len = rest.find(|c| !is_alphanumeric(c)).unwrap_or(rest.len());
         self.word(kind, 1 + len);
@@ -282,17 +292,17 @@ impl<'a> Lexer<'a> {
         let rest = self.rest();
         let len = rest.find(|c| !is_alphanumeric(c)).unwrap_or(rest.len());
         let kind = match &rest[..len] {
-            "true" | "false" => Kind::Bool,
-            "nil" => Kind::Nil,
-            word if KEYWORDS.contains(&word) => Kind::Keyword,
-            _ => Kind::Identifier,
+            "true" | "false" => TemplateTokenKind::Bool,
+            "nil" => TemplateTokenKind::Nil,
+            word if KEYWORDS.contains(&word) => TemplateTokenKind::Keyword,
+            _ => TemplateTokenKind::Identifier,
         };
         self.word(kind, len);
     }
 
-    fn word(&mut self, kind: Kind, len: usize) {
+    fn word(&mut self, kind: TemplateTokenKind, len: usize) {
         let after = &self.rest()[len..];
-        match after.chars().next().filter(|_| !self.ends(after)) {
+        match after.chars().next().filter(|_| !self.is_terminator(after)) {
             Some(c) => self.fail(format!("bad character {}", character(c))),
             None => self.emit(kind, len),
         }
@@ -322,7 +332,7 @@ impl<'a> Lexer<'a> {
                 let wrong = Quoted(&rest[..len + c.len_utf8()]).to_string();
                 self.fail(format!("bad number syntax: {wrong}"));
             }
-            None => self.emit(Kind::Number, len),
+            None => self.emit(TemplateTokenKind::Number, len),
         }
     }
 }

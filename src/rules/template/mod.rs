@@ -21,7 +21,7 @@ mod value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use functions::strings;
+pub use functions::string_map;
 pub use value::{Data, Sample, Strings, Value};
 
 /// Prometheus prepends this to every template, so it shifts the columns in error messages.
@@ -33,18 +33,18 @@ const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalL
 pub struct Template {
     name: Box<str>,
     text: Box<str>,
-    trees: Arc<tree::Trees>,
+    trees: Arc<tree::ParsedTemplate>,
 }
 
 /// The result or error of a template query.
-pub type Answer = Result<Arc<Vec<Arc<Sample>>>, String>;
+pub type TemplateQueryResult = Result<Arc<Vec<Arc<Sample>>>, String>;
 
 /// Template query results, keyed by query text.
-pub type Answers = BTreeMap<String, Answer>;
+pub type TemplateQueryResults = BTreeMap<String, TemplateQueryResult>;
 
 /// A template needs the result of this query first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Needs(pub String);
+pub struct NeedsQuery(pub String);
 
 impl Template {
     /// Parses a template of the alert named `alert`.
@@ -60,19 +60,19 @@ impl Template {
         data: &Arc<Data>,
         now_ms: i64,
         external_url: Option<&str>,
-        answers: &Answers,
-    ) -> Result<String, Needs> {
-        let answered = |query: &str| answers.get(query).cloned();
-        let context = functions::Context { now_ms, external_url, answers: &answered };
+        results: &TemplateQueryResults,
+    ) -> Result<String, NeedsQuery> {
+        let lookup = |query: &str| results.get(query).cloned();
+        let context = functions::FunctionContext { now_ms, external_url, query_lookup: &lookup };
         match exec::execute(&self.name, &self.text, &self.trees, Value::Data(Arc::clone(data)), &context) {
             Ok(text) => Ok(text),
-            Err(exec::Stop::Needs(query)) => Err(Needs(query)),
-            Err(exec::Stop::Failed(why)) => {
+            Err(exec::ExecInterrupt::NeedsQuery(query)) => Err(NeedsQuery(query)),
+            Err(exec::ExecInterrupt::Failed(reason)) => {
                 let name = &self.name;
-                Ok(format!("<error expanding template: error executing template {name}: {why}>"))
+                Ok(format!("<error expanding template: error executing template {name}: {reason}>"))
             }
             // Unreachable: the parser rejects these outside a `range`.
-            Err(exec::Stop::Break | exec::Stop::Continue) => Ok(String::new()),
+            Err(exec::ExecInterrupt::Break | exec::ExecInterrupt::Continue) => Ok(String::new()),
         }
     }
 }

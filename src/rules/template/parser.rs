@@ -7,28 +7,28 @@
 use std::sync::Arc;
 
 use super::functions;
-use super::lexer::{Kind, Lexer, Token};
+use super::lexer::{Lexer, TemplateTokenKind, Token};
 use super::quote::unquote;
-use super::tree::{Branch, Command, Expr, Node, Pipeline, Trees, What};
+use super::tree::{Branch, Command, Expr, Node, ParsedTemplate, Pipeline, TemplateExprKind};
 use crate::model::labels::Quoted;
 use crate::model::number::parse_float;
 
 /// Maximum nesting of actions and parentheses.
-const DEEPEST: usize = 100;
+const MAX_DEPTH: usize = 100;
 
 /// Parses a template. `name` appears in error messages.
-pub fn parse(name: &str, text: &str) -> Result<Trees, String> {
+pub fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
     let mut parser = Parser {
         name,
         lexer: Lexer::new(text),
-        ahead: Vec::new(),
+        lookahead: Vec::new(),
         line: 1,
         variables: vec!["$".into()],
         ranges: 0,
         depth: 0,
-        trees: Trees::default(),
+        trees: ParsedTemplate::default(),
     };
-    parser.all()?;
+    parser.parse_root()?;
     Ok(parser.trees)
 }
 
@@ -36,14 +36,14 @@ struct Parser<'a> {
     name: &'a str,
     lexer: Lexer<'a>,
     /// Stack of lookahead tokens, with the next one on top.
-    ahead: Vec<Token>,
+    lookahead: Vec<Token>,
     /// Line of the last token.
     line: usize,
     variables: Vec<Box<str>>,
     /// Number of enclosing `range` actions.
     ranges: usize,
     depth: usize,
-    trees: Trees,
+    trees: ParsedTemplate,
 }
 
 /// The action that terminates a list of nodes.
@@ -60,136 +60,136 @@ impl End {
 }
 
 /// A node or a list terminator.
-enum Piece {
+enum ListElement {
     Node(Node),
     /// A definition or a comment.
     Nothing,
     End(End),
 }
 
-type Parsed<T> = Result<T, String>;
+type TemplateParseResult<T> = Result<T, String>;
 
 impl Parser<'_> {
-    fn fail<T>(&self, what: impl AsRef<str>) -> Parsed<T> {
-        Err(format!("template: {}:{}: {}", self.name, self.line, what.as_ref()))
+    fn fail<T>(&self, message: impl AsRef<str>) -> TemplateParseResult<T> {
+        Err(format!("template: {}:{}: {}", self.name, self.line, message.as_ref()))
     }
 
     fn next(&mut self) -> Token {
-        let token = self.ahead.pop().unwrap_or_else(|| self.lexer.next());
+        let token = self.lookahead.pop().unwrap_or_else(|| self.lexer.next());
         self.line = token.line;
         token
     }
 
-    fn next_word(&mut self) -> Token {
+    fn next_non_space(&mut self) -> Token {
         loop {
             let token = self.next();
-            if token.kind != Kind::Space {
+            if token.kind != TemplateTokenKind::Space {
                 return token;
             }
         }
     }
 
-    fn back(&mut self, token: Token) {
-        self.ahead.push(token);
+    fn push_back(&mut self, token: Token) {
+        self.lookahead.push(token);
     }
 
     fn peek(&mut self) -> Token {
         let token = self.next();
-        self.back(token.clone());
+        self.push_back(token.clone());
         token
     }
 
-    fn peek_word(&mut self) -> Token {
-        let token = self.next_word();
-        self.back(token.clone());
+    fn peek_non_space(&mut self) -> Token {
+        let token = self.next_non_space();
+        self.push_back(token.clone());
         token
     }
 
-    fn unexpected<T>(&self, token: &Token, context: &str) -> Parsed<T> {
+    fn unexpected<T>(&self, token: &Token, context: &str) -> TemplateParseResult<T> {
         match token.kind {
-            Kind::Error => self.fail(&token.text),
-            _ => self.fail(format!("unexpected {} in {context}", token.shown())),
+            TemplateTokenKind::Error => self.fail(&token.text),
+            _ => self.fail(format!("unexpected {} in {context}", token.describe())),
         }
     }
 
-    fn close(&mut self, context: &str) -> Parsed<()> {
-        let token = self.next_word();
-        if token.kind == Kind::Close { Ok(()) } else { self.unexpected(&token, context) }
+    fn close(&mut self, context: &str) -> TemplateParseResult<()> {
+        let token = self.next_non_space();
+        if token.kind == TemplateTokenKind::Close { Ok(()) } else { self.unexpected(&token, context) }
     }
 
     /// Runs `work` one nesting level deeper, enforcing the depth limit.
-    fn nested<T>(&mut self, work: impl FnOnce(&mut Self) -> Parsed<T>) -> Parsed<T> {
+    fn nested<T>(&mut self, work: impl FnOnce(&mut Self) -> TemplateParseResult<T>) -> TemplateParseResult<T> {
         self.depth += 1;
-        if self.depth > DEEPEST {
-            return self.fail(format!("nested deeper than {DEEPEST}"));
+        if self.depth > MAX_DEPTH {
+            return self.fail(format!("nested deeper than {MAX_DEPTH}"));
         }
         let done = work(self);
         self.depth -= 1;
         done
     }
 
-    fn all(&mut self) -> Parsed<()> {
-        while self.peek().kind != Kind::Eof {
-            match self.piece()? {
-                Piece::Node(node) => self.trees.root.push(node),
-                Piece::Nothing => {}
-                Piece::End(end) => return self.fail(format!("unexpected {}", end.shown())),
+    fn parse_root(&mut self) -> TemplateParseResult<()> {
+        while self.peek().kind != TemplateTokenKind::Eof {
+            match self.element()? {
+                ListElement::Node(node) => self.trees.root.push(node),
+                ListElement::Nothing => {}
+                ListElement::End(end) => return self.fail(format!("unexpected {}", end.shown())),
             }
         }
         Ok(())
     }
 
-    fn list(&mut self) -> Parsed<(Vec<Node>, End)> {
+    fn list(&mut self) -> TemplateParseResult<(Vec<Node>, End)> {
         let mut nodes = Vec::new();
-        while self.peek_word().kind != Kind::Eof {
-            match self.piece()? {
-                Piece::Node(node) => nodes.push(node),
-                Piece::Nothing => {}
-                Piece::End(end) => return Ok((nodes, end)),
+        while self.peek_non_space().kind != TemplateTokenKind::Eof {
+            match self.element()? {
+                ListElement::Node(node) => nodes.push(node),
+                ListElement::Nothing => {}
+                ListElement::End(end) => return Ok((nodes, end)),
             }
         }
         self.fail("unexpected EOF")
     }
 
-    fn piece(&mut self) -> Parsed<Piece> {
+    fn element(&mut self) -> TemplateParseResult<ListElement> {
         let token = self.next();
         match token.kind {
-            Kind::Text => Ok(Piece::Node(Node::Text(token.text.into()))),
-            Kind::Open => self.nested(Self::action),
+            TemplateTokenKind::Text => Ok(ListElement::Node(Node::Text(token.text.into()))),
+            TemplateTokenKind::Open => self.nested(Self::action),
             _ => self.unexpected(&token, "input"),
         }
     }
 
-    fn action(&mut self) -> Parsed<Piece> {
-        let token = self.next_word();
-        if token.kind != Kind::Keyword {
-            self.back(token);
-            return Ok(Piece::Node(Node::Print(self.pipeline("command", Kind::Close)?)));
+    fn action(&mut self) -> TemplateParseResult<ListElement> {
+        let token = self.next_non_space();
+        if token.kind != TemplateTokenKind::Keyword {
+            self.push_back(token);
+            return Ok(ListElement::Node(Node::Print(self.pipeline("command", TemplateTokenKind::Close)?)));
         }
         Ok(match token.text.as_str() {
-            "if" => Piece::Node(Node::If(self.branch("if")?)),
-            "with" => Piece::Node(Node::With(self.branch("with")?)),
-            "range" => Piece::Node(Node::Range(self.branch("range")?)),
+            "if" => ListElement::Node(Node::If(self.branch("if")?)),
+            "with" => ListElement::Node(Node::With(self.branch("with")?)),
+            "range" => ListElement::Node(Node::Range(self.branch("range")?)),
             "end" => {
                 self.close("end")?;
-                Piece::End(End::End)
+                ListElement::End(End::End)
             }
             "else" => {
                 // `else if` is an `if` inside of the `else`.
-                let next = self.peek_word();
-                if !(next.kind == Kind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
+                let next = self.peek_non_space();
+                if !(next.kind == TemplateTokenKind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
                     self.close("else")?;
                 }
-                Piece::End(End::Else)
+                ListElement::End(End::Else)
             }
             "define" => self.definition()?,
             "block" => self.block()?,
             "template" => self.call()?,
-            word => Piece::Node(self.jump(word)?),
+            word => ListElement::Node(self.loop_control(word)?),
         })
     }
 
-    fn jump(&mut self, word: &str) -> Parsed<Node> {
+    fn loop_control(&mut self, word: &str) -> TemplateParseResult<Node> {
         let shown = format!("{{{{{word}}}}}");
         self.close(&shown)?;
         if self.ranges == 0 {
@@ -198,9 +198,9 @@ impl Parser<'_> {
         Ok(if word == "break" { Node::Break } else { Node::Continue })
     }
 
-    fn branch(&mut self, context: &str) -> Parsed<Branch> {
+    fn branch(&mut self, context: &str) -> TemplateParseResult<Branch> {
         let known = self.variables.len();
-        let pipeline = self.pipeline(context, Kind::Close)?;
+        let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
         let is_range = usize::from(context == "range");
         self.ranges += is_range;
         let (body, end) = self.list()?;
@@ -213,10 +213,10 @@ impl Parser<'_> {
         Ok(Branch { pipeline, body, otherwise })
     }
 
-    fn otherwise(&mut self, context: &str) -> Parsed<Vec<Node>> {
-        let next = self.peek_word();
-        if next.kind == Kind::Keyword && next.text == context && context != "range" {
-            self.next_word();
+    fn otherwise(&mut self, context: &str) -> TemplateParseResult<Vec<Node>> {
+        let next = self.peek_non_space();
+        if next.kind == TemplateTokenKind::Keyword && next.text == context && context != "range" {
+            self.next_non_space();
             let branch = self.nested(|parser| parser.branch(context))?;
             return Ok(vec![if context == "if" { Node::If(branch) } else { Node::With(branch) }]);
         }
@@ -227,23 +227,23 @@ impl Parser<'_> {
     }
 
     /// Parses a quoted name, and returns it with its byte offset.
-    fn quoted_name(&mut self, context: &str) -> Parsed<(usize, Box<str>)> {
-        let token = self.next_word();
+    fn quoted_name(&mut self, context: &str) -> TemplateParseResult<(usize, Box<str>)> {
+        let token = self.next_non_space();
         match token.kind {
-            Kind::Quoted | Kind::Raw => Ok((token.at, self.unquoted(&token)?)),
+            TemplateTokenKind::Quoted | TemplateTokenKind::Raw => Ok((token.offset, self.unquoted(&token)?)),
             _ => self.unexpected(&token, context),
         }
     }
 
-    fn definition(&mut self) -> Parsed<Piece> {
+    fn definition(&mut self) -> TemplateParseResult<ListElement> {
         let (_, name) = self.quoted_name("define clause")?;
         self.close("define clause")?;
         let body = self.body_of_definition("define clause")?;
         self.trees.defined.insert(name, Arc::new(body));
-        Ok(Piece::Nothing)
+        Ok(ListElement::Nothing)
     }
 
-    fn body_of_definition(&mut self, context: &str) -> Parsed<Vec<Node>> {
+    fn body_of_definition(&mut self, context: &str) -> TemplateParseResult<Vec<Node>> {
         // A definition cannot access the variables of the enclosing template.
         let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.ranges));
         let (body, end) = self.list()?;
@@ -251,48 +251,48 @@ impl Parser<'_> {
         if end == End::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.shown())) }
     }
 
-    fn block(&mut self) -> Parsed<Piece> {
+    fn block(&mut self) -> TemplateParseResult<ListElement> {
         let (at, name) = self.quoted_name("block clause")?;
-        let data = self.pipeline("block clause", Kind::Close)?;
+        let data = self.pipeline("block clause", TemplateTokenKind::Close)?;
         let body = self.body_of_definition("block clause")?;
         self.trees.defined.insert(name.clone(), Arc::new(body));
-        Ok(Piece::Node(Node::Template(at, name, Some(data))))
+        Ok(ListElement::Node(Node::Template(at, name, Some(data))))
     }
 
-    fn call(&mut self) -> Parsed<Piece> {
+    fn call(&mut self) -> TemplateParseResult<ListElement> {
         const CONTEXT: &str = "template clause";
         let (at, name) = self.quoted_name(CONTEXT)?;
-        let next = self.next_word();
+        let next = self.next_non_space();
         let data = match next.kind {
-            Kind::Close => None,
+            TemplateTokenKind::Close => None,
             _ => {
-                self.back(next);
-                Some(self.pipeline(CONTEXT, Kind::Close)?)
+                self.push_back(next);
+                Some(self.pipeline(CONTEXT, TemplateTokenKind::Close)?)
             }
         };
-        Ok(Piece::Node(Node::Template(at, name, data)))
+        Ok(ListElement::Node(Node::Template(at, name, data)))
     }
 
-    fn pipeline(&mut self, context: &str, end: Kind) -> Parsed<Pipeline> {
-        let at = self.peek_word().at;
-        let mut pipeline = Pipeline { at, variables: Vec::new(), assigns: false, commands: Vec::new() };
+    fn pipeline(&mut self, context: &str, end: TemplateTokenKind) -> TemplateParseResult<Pipeline> {
+        let at = self.peek_non_space().offset;
+        let mut pipeline = Pipeline { offset: at, variables: Vec::new(), assigns: false, commands: Vec::new() };
         while self.declaration(context, &mut pipeline)? {}
         loop {
-            let token = self.next_word();
+            let token = self.next_non_space();
             match token.kind {
                 kind if kind == end => break,
-                Kind::Bool
-                | Kind::Rune
-                | Kind::Dot
-                | Kind::Field
-                | Kind::Identifier
-                | Kind::Number
-                | Kind::Nil
-                | Kind::Raw
-                | Kind::Quoted
-                | Kind::Variable
-                | Kind::LeftParen => {
-                    self.back(token);
+                TemplateTokenKind::Bool
+                | TemplateTokenKind::Rune
+                | TemplateTokenKind::Dot
+                | TemplateTokenKind::Field
+                | TemplateTokenKind::Identifier
+                | TemplateTokenKind::Number
+                | TemplateTokenKind::Nil
+                | TemplateTokenKind::Raw
+                | TemplateTokenKind::Quoted
+                | TemplateTokenKind::Variable
+                | TemplateTokenKind::LeftParen => {
+                    self.push_back(token);
                     let command = self.nested(Self::command)?;
                     pipeline.commands.push(command);
                 }
@@ -303,10 +303,17 @@ impl Parser<'_> {
             return self.fail(format!("missing value for {context}"));
         }
         let is_constant = |command: &Command| {
-            let first = command.words.first().map(|word| &word.what);
+            let first = command.operands.first().map(|word| &word.kind);
             matches!(
                 first,
-                Some(What::Bool(_) | What::Dot | What::Nil | What::Int(..) | What::Float(..) | What::Text(..))
+                Some(
+                    TemplateExprKind::Bool(_)
+                        | TemplateExprKind::Dot
+                        | TemplateExprKind::Nil
+                        | TemplateExprKind::Int(..)
+                        | TemplateExprKind::Float(..)
+                        | TemplateExprKind::Text(..)
+                )
             )
         };
         match pipeline.commands.iter().skip(1).position(is_constant) {
@@ -316,24 +323,24 @@ impl Parser<'_> {
     }
 
     /// Parses a variable that the pipeline declares or assigns. Returns whether another one follows.
-    fn declaration(&mut self, context: &str, pipeline: &mut Pipeline) -> Parsed<bool> {
-        let variable = self.peek_word();
-        if variable.kind != Kind::Variable {
+    fn declaration(&mut self, context: &str, pipeline: &mut Pipeline) -> TemplateParseResult<bool> {
+        let variable = self.peek_non_space();
+        if variable.kind != TemplateTokenKind::Variable {
             return Ok(false);
         }
-        self.next_word();
+        self.next_non_space();
         let after = self.next();
-        let next = if after.kind == Kind::Space { self.next_word() } else { after.clone() };
-        let is_comma = next.kind == Kind::Char && next.text == ",";
-        if !(matches!(next.kind, Kind::Assign | Kind::Declare) || is_comma) {
-            self.back(next);
-            if after.kind == Kind::Space {
-                self.back(after);
+        let next = if after.kind == TemplateTokenKind::Space { self.next_non_space() } else { after.clone() };
+        let is_comma = next.kind == TemplateTokenKind::Char && next.text == ",";
+        if !(matches!(next.kind, TemplateTokenKind::Assign | TemplateTokenKind::Declare) || is_comma) {
+            self.push_back(next);
+            if after.kind == TemplateTokenKind::Space {
+                self.push_back(after);
             }
-            self.back(variable);
+            self.push_back(variable);
             return Ok(false);
         }
-        pipeline.assigns = next.kind == Kind::Assign;
+        pipeline.assigns = next.kind == TemplateTokenKind::Assign;
         pipeline.variables.push(variable.text.clone().into());
         self.variables.push(variable.text.into());
         if !is_comma {
@@ -342,108 +349,119 @@ impl Parser<'_> {
         if context != "range" || pipeline.variables.len() > 1 {
             return self.fail(format!("too many declarations in {context}"));
         }
-        match self.peek_word().kind {
-            Kind::Variable | Kind::Close | Kind::RightParen => Ok(true),
+        match self.peek_non_space().kind {
+            TemplateTokenKind::Variable | TemplateTokenKind::Close | TemplateTokenKind::RightParen => Ok(true),
             _ => self.fail("range can only initialize variables"),
         }
     }
 
-    fn command(&mut self) -> Parsed<Command> {
-        let mut command = Command { at: self.peek_word().at, words: Vec::new() };
+    fn command(&mut self) -> TemplateParseResult<Command> {
+        let mut command = Command { offset: self.peek_non_space().offset, operands: Vec::new() };
         loop {
             if let Some(word) = self.operand()? {
-                command.words.push(word);
+                command.operands.push(word);
             }
             let token = self.next();
             match token.kind {
-                Kind::Space => {
-                    self.peek_word();
+                TemplateTokenKind::Space => {
+                    self.peek_non_space();
                     continue;
                 }
-                Kind::Close | Kind::RightParen => self.back(token),
-                Kind::Pipe => {}
+                TemplateTokenKind::Close | TemplateTokenKind::RightParen => self.push_back(token),
+                TemplateTokenKind::Pipe => {}
                 _ => return self.unexpected(&token, "operand"),
             }
             break;
         }
-        if command.words.is_empty() { self.fail("empty command") } else { Ok(command) }
+        if command.operands.is_empty() { self.fail("empty command") } else { Ok(command) }
     }
 
     /// Parses a term and any field accesses on it.
-    fn operand(&mut self) -> Parsed<Option<Expr>> {
+    fn operand(&mut self) -> TemplateParseResult<Option<Expr>> {
         let Some(mut term) = self.term()? else { return Ok(None) };
         let first = self.peek();
-        if first.kind != Kind::Field {
+        if first.kind != TemplateTokenKind::Field {
             return Ok(Some(term));
         }
         let mut names: Vec<Box<str>> = Vec::new();
-        while self.peek().kind == Kind::Field {
+        while self.peek().kind == TemplateTokenKind::Field {
             names.push(self.next().text[1..].into());
         }
-        let at = first.at;
-        term = match term.what {
-            What::Field(mut before) => {
+        let at = first.offset;
+        term = match term.kind {
+            TemplateExprKind::Field(mut before) => {
                 before.extend(names);
-                Expr { at, what: What::Field(before) }
+                Expr { offset: at, kind: TemplateExprKind::Field(before) }
             }
-            What::Variable(name, mut before) => {
+            TemplateExprKind::Variable(name, mut before) => {
                 before.extend(names);
-                Expr { at, what: What::Variable(name, before) }
+                Expr { offset: at, kind: TemplateExprKind::Variable(name, before) }
             }
-            What::Bool(_) | What::Text(..) | What::Int(..) | What::Float(..) | What::Nil | What::Dot => {
+            TemplateExprKind::Bool(_)
+            | TemplateExprKind::Text(..)
+            | TemplateExprKind::Int(..)
+            | TemplateExprKind::Float(..)
+            | TemplateExprKind::Nil
+            | TemplateExprKind::Dot => {
                 let shown = Quoted(&term.to_string()).to_string();
                 return self.fail(format!("unexpected . after term {shown}"));
             }
-            _ => Expr { at, what: What::Chain(Box::new(term), names) },
+            _ => Expr { offset: at, kind: TemplateExprKind::Chain(Box::new(term), names) },
         };
         Ok(Some(term))
     }
 
-    fn term(&mut self) -> Parsed<Option<Expr>> {
-        let token = self.next_word();
-        let what = match token.kind {
-            Kind::Identifier if !functions::exists(&token.text) => {
-                return self.fail(format!("function {} not defined", token.shown_whole()));
+    fn term(&mut self) -> TemplateParseResult<Option<Expr>> {
+        let token = self.next_non_space();
+        let expr_kind = match token.kind {
+            TemplateTokenKind::Identifier if !functions::exists(&token.text) => {
+                return self.fail(format!("function {} not defined", token.quoted_text()));
             }
-            Kind::Identifier => What::Function(token.text.into()),
-            Kind::Dot => What::Dot,
-            Kind::Nil => What::Nil,
-            Kind::Variable if !self.variables.iter().any(|known| **known == *token.text) => {
-                return self.fail(format!("undefined variable {}", token.shown_whole()));
+            TemplateTokenKind::Identifier => TemplateExprKind::Function(token.text.into()),
+            TemplateTokenKind::Dot => TemplateExprKind::Dot,
+            TemplateTokenKind::Nil => TemplateExprKind::Nil,
+            TemplateTokenKind::Variable if !self.variables.iter().any(|known| **known == *token.text) => {
+                return self.fail(format!("undefined variable {}", token.quoted_text()));
             }
-            Kind::Variable => What::Variable(token.text.into(), Vec::new()),
-            Kind::Field => What::Field(vec![token.text[1..].into()]),
-            Kind::Bool => What::Bool(token.text == "true"),
-            Kind::Number => self.number(&token)?,
-            Kind::Rune => {
+            TemplateTokenKind::Variable => TemplateExprKind::Variable(token.text.into(), Vec::new()),
+            TemplateTokenKind::Field => TemplateExprKind::Field(vec![token.text[1..].into()]),
+            TemplateTokenKind::Bool => TemplateExprKind::Bool(token.text == "true"),
+            TemplateTokenKind::Number => self.number(&token)?,
+            TemplateTokenKind::Rune => {
                 let text = self.unquoted(&token)?;
                 let mut characters = text.chars();
                 match (characters.next(), characters.next()) {
-                    (Some(only), None) => What::Int(i64::from(only as u32), token.text.into()),
+                    (Some(only), None) => TemplateExprKind::Int(i64::from(only as u32), token.text.into()),
                     _ => return self.fail(format!("malformed character constant: {}", token.text)),
                 }
             }
-            Kind::Quoted | Kind::Raw => What::Text(self.unquoted(&token)?, token.text.into()),
-            Kind::LeftParen => {
-                let pipeline = self.nested(|parser| parser.pipeline("parenthesized pipeline", Kind::RightParen))?;
-                return Ok(Some(Expr { at: pipeline.at, what: What::Pipeline(Box::new(pipeline)) }));
+            TemplateTokenKind::Quoted | TemplateTokenKind::Raw => {
+                TemplateExprKind::Text(self.unquoted(&token)?, token.text.into())
+            }
+            TemplateTokenKind::LeftParen => {
+                let pipeline =
+                    self.nested(|parser| parser.pipeline("parenthesized pipeline", TemplateTokenKind::RightParen))?;
+                return Ok(Some(Expr {
+                    offset: pipeline.offset,
+                    kind: TemplateExprKind::Pipeline(Box::new(pipeline)),
+                }));
             }
             _ => {
-                self.back(token);
+                self.push_back(token);
                 return Ok(None);
             }
         };
-        Ok(Some(Expr { at: token.at, what }))
+        Ok(Some(Expr { offset: token.offset, kind: expr_kind }))
     }
 
-    fn unquoted(&self, token: &Token) -> Parsed<Box<str>> {
+    fn unquoted(&self, token: &Token) -> TemplateParseResult<Box<str>> {
         match unquote(&token.text) {
             Some(text) => Ok(text.into()),
             None => self.fail("invalid syntax"),
         }
     }
 
-    fn number(&self, token: &Token) -> Parsed<What> {
+    fn number(&self, token: &Token) -> TemplateParseResult<TemplateExprKind> {
         let (plain, text) = (token.text.replace('_', ""), token.text.as_str());
         let (sign, digits) = match plain.strip_prefix('-') {
             Some(digits) => (-1, digits),
@@ -451,26 +469,26 @@ impl Parser<'_> {
         };
         let lower = digits.to_ascii_lowercase();
         let based = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
-        let whole = match lower.split_at_checked(2) {
+        let integer = match lower.split_at_checked(2) {
             Some(("0x", hex)) => based(hex, 16),
             Some(("0o", octal)) => based(octal, 8),
             Some(("0b", binary)) => based(binary, 2),
             _ if lower.len() > 1 && lower.starts_with('0') => based(&lower[1..], 8),
             _ => lower.parse().ok(),
         };
-        if let Some(whole) = whole {
-            return Ok(What::Int(sign * whole, text.into()));
+        if let Some(integer) = integer {
+            return Ok(TemplateExprKind::Int(sign * integer, text.into()));
         }
         match parse_float(&plain) {
-            Some(float) => Ok(What::Float(float, text.into())),
-            None => self.fail(format!("bad number syntax: {}", token.shown_whole())),
+            Some(float) => Ok(TemplateExprKind::Float(float, text.into())),
+            None => self.fail(format!("bad number syntax: {}", token.quoted_text())),
         }
     }
 }
 
 impl Token {
     /// The quoted text, without truncation.
-    fn shown_whole(&self) -> String {
+    fn quoted_text(&self) -> String {
         Quoted(&self.text).to_string()
     }
 }

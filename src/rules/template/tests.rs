@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::functions::Context;
+use super::functions::FunctionContext;
 use super::value::{Sample, Value};
-use super::{Answer, Answers, Data, Template, exec, parser, strings};
+use super::{Data, Template, TemplateQueryResult, TemplateQueryResults, exec, parser, string_map};
 use crate::model::Labels;
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::memory::{MemorySource, Point};
 use crate::promql::{ParseOptions, parse};
-use crate::rules::result::answer_of;
+use crate::rules::result::to_template_result;
 use crate::testkit::shared;
 
 const NOW_MS: i64 = 1_353_755_652_000;
@@ -47,11 +47,11 @@ fn input(case: &Json) -> Value {
         None => Value::Missing,
         Some("sample") => Value::Sample(Arc::new(sample(&Json::Null, &input["value"]))),
         Some(list) if list.starts_with("[]") => {
-            let meant = |value: &Json| match value.as_f64() {
+            let corrected = |value: &Json| match value.as_f64() {
                 Some(wrong) if wrong == WRONG_DURATION.0 => Json::from(WRONG_DURATION.1),
                 _ => value.clone(),
             };
-            let values = input["values"].as_array().unwrap().iter().map(|value| typed(&list[2..], &meant(value)));
+            let values = input["values"].as_array().unwrap().iter().map(|value| typed(&list[2..], &corrected(value)));
             Value::List(Arc::new(values.collect()))
         }
         Some(kind) => typed(kind, &input["values"]),
@@ -64,7 +64,7 @@ fn sample(labels: &Json, value: &Json) -> Sample {
         Some(h) => Value::Histogram(format!("{{count:{}, sum:{}}}", h["count"], h["sum"]).into()),
         None => Value::Float(number(value)),
     };
-    Sample { labels: strings(pairs), value }
+    Sample { labels: string_map(pairs), value }
 }
 
 #[test]
@@ -84,12 +84,15 @@ fn texts_are_expanded_as_prometheus_expands_them() {
             Arc::new(samples.iter().map(of).collect::<Vec<_>>())
         });
         let answers = |_: &str| result.clone().map(Ok);
-        let context =
-            Context { now_ms: NOW_MS, external_url: Some("http://testhost:9090/path/prefix"), answers: &answers };
+        let context = FunctionContext {
+            now_ms: NOW_MS,
+            external_url: Some("http://testhost:9090/path/prefix"),
+            query_lookup: &answers,
+        };
         let got = match parser::parse("test", text) {
             Err(e) => Err(format!("error parsing template test: {e}")),
             Ok(trees) => exec::execute("test", text, &trees, input(&case), &context).map_err(|stop| match stop {
-                exec::Stop::Failed(why) => format!("error executing template test: {why}"),
+                exec::ExecInterrupt::Failed(why) => format!("error executing template test: {why}"),
                 stop => format!("{stop:?}"),
             }),
         };
@@ -105,15 +108,15 @@ fn texts_are_expanded_as_prometheus_expands_them() {
     assert!(wrong.is_empty(), "{} of {checked}:\n{}", wrong.len(), wrong.join("\n"));
 }
 
-fn evaluate(source: &MemorySource, query: &str) -> Answer {
+fn evaluate(source: &MemorySource, query: &str) -> TemplateQueryResult {
     let ast = parse(query, ParseOptions::all()).map_err(|e| e.to_string())?;
     let (engine, cancel) = (Engine::new(EngineOptions::default()), CancelToken::default());
     let result = engine.query(source, &ast, Times::Instant(0), &cancel);
-    answer_of(futures::executor::block_on(result).map_err(|e| e.to_string())?.value)
+    to_template_result(futures::executor::block_on(result).map_err(|e| e.to_string())?.value)
 }
 
 #[test]
-fn annotations_are_those_of_prometheus_to_the_digit() {
+fn annotations_match_prometheus_exactly() {
     let mut source = MemorySource::new();
     for (name, value) in [("a", 1.0), ("b", 2500.0), ("c", 3.5)] {
         let labels = Labels::from_pairs([("__name__", "m2"), ("i", name)]);
@@ -124,21 +127,21 @@ fn annotations_are_those_of_prometheus_to_the_digit() {
         let text = case["template"].as_str().unwrap();
         let labels = [("__name__", "m"), ("instance", "host1.example.com:9100"), ("job", "node")];
         let (labels, value) = match case["value"].as_str() {
-            None => (strings(labels), Value::Float(0.25)),
-            Some(scalar) => (strings([]), evaluate(&source, scalar).unwrap()[0].value.clone()),
+            None => (string_map(labels), Value::Float(0.25)),
+            Some(scalar) => (string_map([]), evaluate(&source, scalar).unwrap()[0].value.clone()),
         };
         let data = Arc::new(Data {
             labels,
-            external_labels: strings([("region", "eu")]),
+            external_labels: string_map([("region", "eu")]),
             external_url: "http://prom.example:9090/pre".into(),
             value,
         });
         let template = Template::parse("T", text).unwrap();
-        let mut answers = Answers::new();
+        let mut answers = TemplateQueryResults::new();
         let got = loop {
             match template.expand(&data, 0, None, &answers) {
                 Ok(text) => break text,
-                Err(super::Needs(query)) => {
+                Err(super::NeedsQuery(query)) => {
                     let answer = evaluate(&source, &query);
                     assert!(answers.insert(query, answer).is_none());
                 }
@@ -153,7 +156,7 @@ fn annotations_are_those_of_prometheus_to_the_digit() {
 }
 
 #[test]
-fn what_cannot_be_parsed_is_said_in_the_words_of_go() {
+fn parse_errors_match_go() {
     let mut wrong = Vec::new();
     for case in cases("alert_parse") {
         let text = case["template"].as_str().unwrap();
@@ -167,10 +170,10 @@ fn what_cannot_be_parsed_is_said_in_the_words_of_go() {
 
 #[test]
 fn values_are_printed_as_by_go() {
-    let labels = strings([("i", "a")]);
-    let data = Data { labels, external_labels: strings([]), external_url: "".into(), value: Value::Float(1.0) };
-    let sample = Sample { labels: strings([("i", "a")]), value: Value::Float(1.0) };
-    let answers = Answers::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
+    let labels = string_map([("i", "a")]);
+    let data = Data { labels, external_labels: string_map([]), external_url: "".into(), value: Value::Float(1.0) };
+    let sample = Sample { labels: string_map([("i", "a")]), value: Value::Float(1.0) };
+    let answers = TemplateQueryResults::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
     let data = Arc::new(data);
     let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &answers).unwrap();
     // The expected values come from promtool 2.42.
@@ -189,12 +192,13 @@ fn values_are_printed_as_by_go() {
 #[test]
 fn templates_that_call_themselves_or_each_other_without_end_are_stopped() {
     let data = Arc::new(Data {
-        labels: strings([]),
-        external_labels: strings([]),
+        labels: string_map([]),
+        external_labels: string_map([]),
         external_url: "".into(),
         value: Value::Float(1.0),
     });
-    let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &Answers::new()).unwrap();
+    let expand =
+        |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new()).unwrap();
     let own = expand("{{define \"a\"}}{{template \"a\"}}{{end}}{{template \"a\"}}");
     assert!(own.contains("exceeded maximum template depth"), "{own}");
     let twice: String = (0..60)

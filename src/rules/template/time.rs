@@ -26,7 +26,7 @@ const MONTHS: [&str; 12] = [
     "December",
 ];
 /// The elements of a Go time layout. Each is listed before any element that is a prefix of it.
-const PARTS: [&str; 33] = [
+const LAYOUT_ELEMENTS: [&str; 33] = [
     "January",
     "Jan",
     "Monday",
@@ -95,7 +95,7 @@ pub fn format_time(ns: i64, layout: &str) -> String {
             rest = &rest[len..];
             continue;
         }
-        match PARTS.into_iter().find(|part| begins(rest, part)) {
+        match LAYOUT_ELEMENTS.into_iter().find(|part| starts_with_element(rest, part)) {
             Some(part) => {
                 out.push_str(&show_part(&time, part));
                 rest = &rest[part.len()..];
@@ -110,7 +110,7 @@ pub fn format_time(ns: i64, layout: &str) -> String {
 }
 
 /// Whether `rest` starts with this layout element. `Jan` and `Mon` do not count at the start of a longer word.
-fn begins(rest: &str, part: &str) -> bool {
+fn starts_with_element(rest: &str, part: &str) -> bool {
     let Some(after) = rest.strip_prefix(part) else { return false };
     !(matches!(part, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()))
 }
@@ -201,23 +201,23 @@ fn show_seconds(ns: u64) -> String {
 }
 
 /// Calls a method on a time or duration. Returns `None` if there is no such method.
-pub fn method_of(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
-    let wants = |n: usize| {
+pub fn call_method(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
+    let check_arity = |n: usize| {
         let have = arguments.len();
         if have == n { Ok(()) } else { Err(format!("wrong number of args for {name}: want {n} got {have}")) }
     };
     if let (Value::Time(ns), "Format") = (value, name) {
-        wants(1)?;
+        check_arity(1)?;
         let Value::Text(layout) = &arguments[0] else { return Err(expected("string", &arguments[0])) };
         return Ok(Some(Value::text(format_time(*ns, layout))));
     }
     if let (Value::Time(ns), "Add") = (value, name) {
-        wants(1)?;
+        check_arity(1)?;
         let Value::Duration(by) = arguments[0] else { return Err(expected("time.Duration", &arguments[0])) };
         return Ok(Some(Value::Time(ns.saturating_add(by))));
     }
     if let (Value::Time(ns), "Sub") = (value, name) {
-        wants(1)?;
+        check_arity(1)?;
         let Value::Time(other) = arguments[0] else { return Err(expected("time.Time", &arguments[0])) };
         return Ok(Some(Value::Duration(ns.saturating_sub(other))));
     }
@@ -227,13 +227,13 @@ pub fn method_of(value: &Value, name: &str, arguments: &[Value]) -> Result<Optio
         _ => None,
     };
     if plain.is_some() {
-        wants(0)?;
+        check_arity(0)?;
     }
     Ok(plain)
 }
 
-fn expected(what: &str, value: &Value) -> String {
-    format!("wrong type for value; expected {what}; got {}", value.type_name())
+fn expected(type_name: &str, value: &Value) -> String {
+    format!("wrong type for value; expected {type_name}; got {}", value.type_name())
 }
 
 fn time_method(ns: i64, name: &str) -> Option<Value> {

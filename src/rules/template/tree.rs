@@ -12,12 +12,12 @@ use crate::model::labels::Quoted;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Expr {
     /// Byte offset in the source.
-    pub at: usize,
-    pub what: What,
+    pub offset: usize,
+    pub kind: TemplateExprKind,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum What {
+pub enum TemplateExprKind {
     Dot,
     Nil,
     Bool(bool),
@@ -41,15 +41,15 @@ pub enum What {
 /// An operand with arguments.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Command {
-    pub at: usize,
+    pub offset: usize,
     /// Never empty.
-    pub words: Vec<Expr>,
+    pub operands: Vec<Expr>,
 }
 
 /// A sequence of commands, each receiving the previous command's value.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Pipeline {
-    pub at: usize,
+    pub offset: usize,
     /// The variables that receive the result.
     pub variables: Vec<Box<str>>,
     /// Whether the variables are assigned (`=`) rather than declared (`:=`).
@@ -80,7 +80,7 @@ pub struct Branch {
 
 /// A parsed template and the named templates that it defines.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Trees {
+pub struct ParsedTemplate {
     pub root: Vec<Node>,
     pub defined: BTreeMap<Box<str>, Arc<Vec<Node>>>,
 }
@@ -91,29 +91,31 @@ fn fields(f: &mut fmt::Formatter<'_>, fields: &[Box<str>]) -> fmt::Result {
 
 impl fmt::Display for Expr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.what {
-            What::Dot => f.write_str("."),
-            What::Nil => f.write_str("nil"),
-            What::Bool(b) => write!(f, "{b}"),
-            What::Int(_, text) | What::Float(_, text) | What::Text(_, text) => f.write_str(text),
-            What::Field(names) => fields(f, names),
-            What::Variable(name, names) => {
+        match &self.kind {
+            TemplateExprKind::Dot => f.write_str("."),
+            TemplateExprKind::Nil => f.write_str("nil"),
+            TemplateExprKind::Bool(b) => write!(f, "{b}"),
+            TemplateExprKind::Int(_, text) | TemplateExprKind::Float(_, text) | TemplateExprKind::Text(_, text) => {
+                f.write_str(text)
+            }
+            TemplateExprKind::Field(names) => fields(f, names),
+            TemplateExprKind::Variable(name, names) => {
                 f.write_str(name)?;
                 fields(f, names)
             }
-            What::Chain(of, names) => {
+            TemplateExprKind::Chain(of, names) => {
                 write!(f, "{of}")?;
                 fields(f, names)
             }
-            What::Function(name) => f.write_str(name),
-            What::Pipeline(pipeline) => write!(f, "({pipeline})"),
+            TemplateExprKind::Function(name) => f.write_str(name),
+            TemplateExprKind::Pipeline(pipeline) => write!(f, "({pipeline})"),
         }
     }
 }
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, word) in self.words.iter().enumerate() {
+        for (i, word) in self.operands.iter().enumerate() {
             write!(f, "{}{word}", if i == 0 { "" } else { " " })?;
         }
         Ok(())
@@ -133,9 +135,9 @@ impl fmt::Display for Pipeline {
 }
 
 /// Displays a template call as source text.
-pub struct ShownCall<'a>(pub &'a str, pub Option<&'a Pipeline>);
+pub struct TemplateCallDisplay<'a>(pub &'a str, pub Option<&'a Pipeline>);
 
-impl fmt::Display for ShownCall<'_> {
+impl fmt::Display for TemplateCallDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{{{{template {}", Quoted(self.0))?;
         if let Some(data) = self.1 {

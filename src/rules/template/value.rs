@@ -56,7 +56,7 @@ pub struct Data {
     pub value: Value,
 }
 
-const DATA: &str =
+const DATA_TYPE_NAME: &str =
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }";
 
 impl Value {
@@ -78,7 +78,7 @@ impl Value {
             Self::List(_) => "[]interface {}",
             Self::Samples(_) => "template.queryResult",
             Self::Sample(_) => "*template.sample",
-            Self::Data(_) => DATA,
+            Self::Data(_) => DATA_TYPE_NAME,
             Self::Histogram(_) => "*histogram.FloatHistogram",
             Self::Time(_) => "*time.Time",
             Self::Duration(_) => "*time.Duration",

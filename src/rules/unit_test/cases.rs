@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::yaml::{self, Decoder, Node};
+use super::super::yaml::{self, Node, YamlDecoder};
 use crate::model::Labels;
 use crate::promql::parse_metric;
 use crate::promql::series_values::{Written, parse_values};
 
-const INTERVAL_MS: i64 = 60_000;
+const DEFAULT_INTERVAL_MS: i64 = 60_000;
 
 #[derive(Debug, Default)]
 pub struct TestFile {
@@ -68,24 +68,25 @@ pub struct QueryCase {
 pub fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String> {
     const FIELDS: [&str; 5] = ["rule_files", "evaluation_interval", "group_eval_order", "fuzzy_compare", "tests"];
     let (Some(root), _) = yaml::parse(text)? else {
-        return Ok(TestFile { interval_ms: INTERVAL_MS, ..TestFile::default() });
+        return Ok(TestFile { interval_ms: DEFAULT_INTERVAL_MS, ..TestFile::default() });
     };
-    let mut decoder = Decoder::new(ignores_unknown);
+    let mut decoder = YamlDecoder::new(ignores_unknown);
     let fields = decoder.fields(&root, "main.unitTestFile", &FIELDS);
-    let interval_ms = decoder.duration(fields.get("evaluation_interval")).filter(|ms| *ms > 0).unwrap_or(INTERVAL_MS);
-    let texts = |decoder: &mut Decoder, name: &str| -> Vec<String> {
+    let interval_ms =
+        decoder.duration(fields.get("evaluation_interval")).filter(|ms| *ms > 0).unwrap_or(DEFAULT_INTERVAL_MS);
+    let texts = |decoder: &mut YamlDecoder, name: &str| -> Vec<String> {
         decoder.list(fields.get(name), "[]string").iter().map(|node| decoder.text(Some(node))).collect()
     };
     let (rule_files, order) = (texts(&mut decoder, "rule_files"), texts(&mut decoder, "group_eval_order"));
     let is_fuzzy = decoder.boolean(fields.get("fuzzy_compare"));
-    let mut wrong = None;
+    let mut first_error = None;
     let nodes = decoder.list(fields.get("tests"), "[]main.testGroup");
-    let tests = nodes.iter().map(|node| test(&mut decoder, node, interval_ms, &mut wrong)).collect();
+    let tests = nodes.iter().map(|node| test(&mut decoder, node, interval_ms, &mut first_error)).collect();
     decoder.finish()?;
-    wrong.map_or(Ok(TestFile { rule_files, interval_ms, order, is_fuzzy, tests }), Err)
+    first_error.map_or(Ok(TestFile { rule_files, interval_ms, order, is_fuzzy, tests }), Err)
 }
 
-fn test(decoder: &mut Decoder, node: &Node, interval_ms: i64, wrong: &mut Option<String>) -> Test {
+fn test(decoder: &mut YamlDecoder, node: &Node, interval_ms: i64, first_error: &mut Option<String>) -> Test {
     const FIELDS: [&str; 8] = [
         "interval",
         "input_series",
@@ -99,17 +100,17 @@ fn test(decoder: &mut Decoder, node: &Node, interval_ms: i64, wrong: &mut Option
     let fields = decoder.fields(node, "main.testGroup", &FIELDS);
     let start = decoder.text(fields.get("start_timestamp"));
     let start_ms = timestamp(&start).unwrap_or_else(|| {
-        wrong.get_or_insert(format!("invalid start_timestamp {start:?}: neither an RFC 3339 time nor a number"));
+        first_error.get_or_insert(format!("invalid start_timestamp {start:?}: neither an RFC 3339 time nor a number"));
         0
     });
-    let items = |decoder: &mut Decoder, name: &str, kind: &str| decoder.list(fields.get(name), kind);
+    let items = |decoder: &mut YamlDecoder, name: &str, kind: &str| decoder.list(fields.get(name), kind);
     let series = items(decoder, "input_series", "[]main.series").iter().map(|node| {
         let fields = decoder.fields(node, "main.series", &["series", "values"]);
         (decoder.text(fields.get("series")), decoder.text(fields.get("values")))
     });
     let series = series.collect();
     let alerts = items(decoder, "alert_rule_test", "[]main.alertTestCase");
-    let alerts = alerts.iter().map(|node| alert_case(decoder, node, wrong)).collect();
+    let alerts = alerts.iter().map(|node| alert_case(decoder, node, first_error)).collect();
     let queries = items(decoder, "promql_expr_test", "[]main.promqlTestCase");
     let queries = queries.iter().map(|node| query_case(decoder, node)).collect();
     Test {
@@ -119,7 +120,7 @@ fn test(decoder: &mut Decoder, node: &Node, interval_ms: i64, wrong: &mut Option
         series,
         alerts,
         queries,
-        external_labels: decoder.texts(fields.get("external_labels")),
+        external_labels: decoder.string_map(fields.get("external_labels")),
         external_url: decoder.text(fields.get("external_url")),
     }
 }
@@ -133,22 +134,22 @@ fn timestamp(text: &str) -> Option<i64> {
     seconds.or_else(|| text.parse::<jiff::Timestamp>().ok().map(|time| time.as_millisecond()))
 }
 
-fn alert_case(decoder: &mut Decoder, node: &Node, wrong: &mut Option<String>) -> AlertCase {
+fn alert_case(decoder: &mut YamlDecoder, node: &Node, first_error: &mut Option<String>) -> AlertCase {
     let fields = decoder.fields(node, "main.alertTestCase", &["eval_time", "alertname", "exp_alerts"]);
     let (at_ms, name) = (decoder.duration(fields.get("eval_time")).unwrap_or(0), decoder.text(fields.get("alertname")));
     if name.is_empty() {
         let at = crate::model::time::format_duration_ms(at_ms);
-        let why = format!("an item under alert_rule_test misses required attribute alertname at eval_time {at}");
-        wrong.get_or_insert(why);
+        let message = format!("an item under alert_rule_test misses required attribute alertname at eval_time {at}");
+        first_error.get_or_insert(message);
     }
     let expected = decoder.list(fields.get("exp_alerts"), "[]main.alert").iter().map(|node| {
         let fields = decoder.fields(node, "main.alert", &["exp_labels", "exp_annotations"]);
-        (decoder.texts(fields.get("exp_labels")), decoder.texts(fields.get("exp_annotations")))
+        (decoder.string_map(fields.get("exp_labels")), decoder.string_map(fields.get("exp_annotations")))
     });
     AlertCase { at_ms, name, expected: expected.collect() }
 }
 
-fn query_case(decoder: &mut Decoder, node: &Node) -> QueryCase {
+fn query_case(decoder: &mut YamlDecoder, node: &Node) -> QueryCase {
     let fields = decoder.fields(node, "main.promqlTestCase", &["expr", "eval_time", "exp_samples"]);
     let expected = decoder.list(fields.get("exp_samples"), "[]main.sample").iter().map(|node: &Arc<Node>| {
         let fields = decoder.fields(node, "main.sample", &["labels", "value", "histogram"]);
@@ -161,7 +162,7 @@ fn query_case(decoder: &mut Decoder, node: &Node) -> QueryCase {
 }
 
 /// Parses the labels of an input series or expected sample, such as `up{job="a"}`.
-pub fn labels_of(text: &str) -> Result<Labels, String> {
+pub fn parse_labels(text: &str) -> Result<Labels, String> {
     if text.trim().is_empty() {
         return Ok(Labels::empty());
     }
@@ -173,7 +174,7 @@ pub fn labels_of(text: &str) -> Result<Labels, String> {
 }
 
 /// Parses an input series into its labels and one optional sample per interval.
-pub fn series_of((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
-    let series = labels_of(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
+pub fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
+    let series = parse_labels(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
     Ok((series, parse_values(values).map_err(|e| format!("values of {labels}: {e}"))?))
 }

@@ -1,6 +1,6 @@
 //! Formats expected and actual results like promtool.
 
-use super::super::result::Element;
+use super::super::result::RuleSample;
 use crate::model::Labels;
 use crate::model::labels::Quoted;
 use crate::promql::exec::column::Sample;
@@ -8,35 +8,39 @@ use crate::promql::histogram;
 
 /// Labels and annotations of an alert.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Alert(pub Labels, pub Labels);
+pub struct ReportedAlert(pub Labels, pub Labels);
 
 /// Formats labels in braces, including the metric name.
-fn set(labels: &Labels) -> String {
+fn format_labels(labels: &Labels) -> String {
     let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name}={}", Quoted(value))).collect();
     format!("{{{}}}", pairs.join(", "))
 }
 
 /// Formats alerts as a numbered list.
-pub fn shown_alerts(alerts: &[Alert]) -> String {
+pub fn format_alerts(alerts: &[ReportedAlert]) -> String {
     if alerts.is_empty() {
         return "[]".into();
     }
     const INDENT: &str = "            ";
-    let one = |(number, Alert(labels, annotations)): (usize, &Alert)| {
-        format!("\n{INDENT}{number}:\n{INDENT}  Labels:{}\n{INDENT}  Annotations:{}", set(labels), set(annotations))
+    let one = |(number, ReportedAlert(labels, annotations)): (usize, &ReportedAlert)| {
+        format!(
+            "\n{INDENT}{number}:\n{INDENT}  Labels:{}\n{INDENT}  Annotations:{}",
+            format_labels(labels),
+            format_labels(annotations)
+        )
     };
     let all: Vec<String> = alerts.iter().enumerate().map(one).collect();
     format!("[{}\n{INDENT}]", all.join(","))
 }
 
 /// Formats samples on one line.
-pub fn shown_samples(samples: &[Element]) -> String {
+pub fn format_samples(samples: &[RuleSample]) -> String {
     if samples.is_empty() {
         return "nil".into();
     }
-    let one = |Element { labels, value }: &Element| match value {
-        Sample::Float(v) => format!("{} {}", set(labels), scientific(*v)),
-        Sample::Histogram(h) => format!("{} {}", set(labels), histogram::text(h)),
+    let one = |RuleSample { labels, value }: &RuleSample| match value {
+        Sample::Float(v) => format!("{} {}", format_labels(labels), scientific(*v)),
+        Sample::Histogram(h) => format!("{} {}", format_labels(labels), histogram::text(h)),
     };
     samples.iter().map(one).collect::<Vec<_>>().join(", ")
 }

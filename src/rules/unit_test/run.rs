@@ -11,12 +11,12 @@ use std::sync::Arc;
 use futures::executor::block_on;
 
 use super::super::alert::{AlertState, Alerts, advance, alert_series};
-use super::super::compiled::{CompiledRule, Surroundings};
+use super::super::compiled::{CompiledRule, TemplateEnv};
 use super::super::file::Group;
-use super::super::result::{Element, answer_of, elements};
-use super::super::template::{Answers, Needs, strings};
-use super::cases::{AlertCase, QueryCase, Test, TestFile, labels_of, series_of};
-use super::report::{Alert, shown_alerts, shown_samples};
+use super::super::result::{RuleSample, rule_samples, to_template_result};
+use super::super::template::{NeedsQuery, TemplateQueryResults, string_map};
+use super::cases::{AlertCase, QueryCase, Test, TestFile, parse_labels, parse_series};
+use super::report::{ReportedAlert, format_alerts, format_samples};
 use crate::model::labels::Quoted;
 use crate::model::time::format_duration_ms;
 use crate::model::{Histogram, Labels, stale_nan};
@@ -35,7 +35,7 @@ pub struct RunOptions {
 }
 
 /// A rule and its state during a test.
-struct Rule {
+struct RuleUnderTest {
     compiled: CompiledRule,
     offset_ms: i64,
     alerts: Alerts,
@@ -44,10 +44,10 @@ struct Rule {
     written: BTreeSet<Labels>,
 }
 
-struct Run<'a> {
+struct TestRun<'a> {
     options: RunOptions,
     engine: Engine,
-    around: Surroundings,
+    template_env: TemplateEnv,
     source: MemorySource,
     test: &'a Test,
 }
@@ -56,7 +56,7 @@ struct Run<'a> {
 pub fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOptions) -> Vec<String> {
     match prepare(file, test, groups, options) {
         Ok((mut run, mut rules)) => run.all(file, &mut rules),
-        Err(why) => vec![why],
+        Err(reason) => vec![reason],
     }
 }
 
@@ -65,7 +65,7 @@ fn prepare<'a>(
     test: &'a Test,
     groups: &[Group],
     options: RunOptions,
-) -> Result<(Run<'a>, Vec<Rule>), String> {
+) -> Result<(TestRun<'a>, Vec<RuleUnderTest>), String> {
     let mut seen = HashSet::new();
     if let Some(twice) = file.order.iter().find(|name| !seen.insert(*name)) {
         return Err(format!("group name repeated in evaluation order: {twice}"));
@@ -77,7 +77,7 @@ fn prepare<'a>(
     let mut rules = Vec::new();
     for group in ordered {
         let offset_ms = group.query_offset_ms.unwrap_or(0);
-        rules.extend(CompiledRule::of(group, options.parse)?.into_iter().map(|compiled| Rule {
+        rules.extend(CompiledRule::compile_group(group, options.parse)?.into_iter().map(|compiled| RuleUnderTest {
             compiled,
             offset_ms,
             alerts: Alerts::new(),
@@ -86,20 +86,20 @@ fn prepare<'a>(
         }));
     }
     let engine = Engine::new(EngineOptions { subquery_step: file.interval_ms, ..EngineOptions::default() });
-    let around = Surroundings {
-        external_labels: strings(test.external_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()))),
+    let template_env = TemplateEnv {
+        external_labels: string_map(test.external_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()))),
         external_url: None,
-        shown_url: test.external_url.as_str().into(),
+        external_url_variable: test.external_url.as_str().into(),
     };
-    Ok((Run { options, engine, around, source: MemorySource::new(), test }, rules))
+    Ok((TestRun { options, engine, template_env, source: MemorySource::new(), test }, rules))
 }
 
-impl Run<'_> {
-    fn all(&mut self, file: &TestFile, rules: &mut [Rule]) -> Vec<String> {
+impl TestRun<'_> {
+    fn all(&mut self, file: &TestFile, rules: &mut [RuleUnderTest]) -> Vec<String> {
         let test = self.test;
-        let series = match test.series.iter().map(series_of).collect::<Result<Vec<_>, _>>() {
+        let series = match test.series.iter().map(parse_series).collect::<Result<Vec<_>, _>>() {
             Ok(series) => series,
-            Err(why) => return vec![why],
+            Err(reason) => return vec![reason],
         };
         let times = test.alerts.iter().map(|case| case.at_ms).chain(test.queries.iter().map(|case| case.at_ms));
         let (end, mut loaded, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
@@ -108,18 +108,18 @@ impl Run<'_> {
                 let t = test.start_ms + loaded as i64 * test.interval_ms;
                 for (labels, points) in &series {
                     let Some(Some(written)) = points.get(loaded) else { continue };
-                    if let Err(why) = self.source.append(labels, t, 0, &written.point) {
-                        return vec![why];
+                    if let Err(reason) = self.source.append(labels, t, 0, &written.point) {
+                        return vec![reason];
                     }
                 }
                 loaded += 1;
             }
             let now = test.start_ms + after;
-            let wrong = |rule: &mut Rule| {
-                let why = self.evaluate(rule, now).err()?;
-                Some(format!("    rule: {}, time: {}, err: {why}", rule.compiled.name, format_duration_ms(now)))
+            let to_error = |rule: &mut RuleUnderTest| {
+                let reason = self.evaluate(rule, now).err()?;
+                Some(format!("    rule: {}, time: {}, err: {reason}", rule.compiled.name, format_duration_ms(now)))
             };
-            let errors: Vec<String> = rules.iter_mut().filter_map(wrong).collect();
+            let errors: Vec<String> = rules.iter_mut().filter_map(to_error).collect();
             if !errors.is_empty() {
                 failures.extend(errors);
                 return failures;
@@ -138,20 +138,20 @@ impl Run<'_> {
         result.map(|result| result.value).map_err(|e| e.to_string())
     }
 
-    fn evaluate(&mut self, rule: &mut Rule, now: i64) -> Result<(), String> {
+    fn evaluate(&mut self, rule: &mut RuleUnderTest, now: i64) -> Result<(), String> {
         let (t, cancel) = (now - rule.offset_ms, CancelToken::default());
-        let asked = self.engine.query(&self.source, &rule.compiled.query, Times::Instant(t), &cancel);
-        let results = elements(block_on(asked).map_err(|e| e.to_string())?.value)?;
+        let execution = self.engine.query(&self.source, &rule.compiled.query, Times::Instant(t), &cancel);
+        let results = rule_samples(block_on(execution).map_err(|e| e.to_string())?.value)?;
         let series = match &rule.compiled.alert {
             None => rule.compiled.record(results)?,
             Some(alert) => {
-                let mut answers = Answers::new();
+                let mut template_results = TemplateQueryResults::new();
                 let present = loop {
-                    match alert.present(&rule.compiled.name, &results, now, &self.around, &answers) {
+                    match alert.present(&rule.compiled.name, &results, now, &self.template_env, &template_results) {
                         Ok(present) => break present?,
-                        Err(Needs(query)) => {
-                            let answer = self.query(&query, t).and_then(answer_of);
-                            answers.insert(query, answer);
+                        Err(NeedsQuery(query)) => {
+                            let template_result = self.query(&query, t).and_then(to_template_result);
+                            template_results.insert(query, template_result);
                         }
                     }
                 };
@@ -164,9 +164,9 @@ impl Run<'_> {
         self.write(rule, series, t)
     }
 
-    fn write(&mut self, rule: &mut Rule, series: Vec<Element>, t: i64) -> Result<(), String> {
+    fn write(&mut self, rule: &mut RuleUnderTest, series: Vec<RuleSample>, t: i64) -> Result<(), String> {
         let mut written = BTreeSet::new();
-        for Element { labels, value } in series {
+        for RuleSample { labels, value } in series {
             let point = match value {
                 Sample::Float(v) => Point::Float(v),
                 Sample::Histogram(h) => Point::Histogram(h),
@@ -182,21 +182,21 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn check_alerts(&self, case: &AlertCase, rules: &[Rule]) -> Option<String> {
-        let firing = |rule: &Rule| -> Vec<Alert> {
+    fn check_alerts(&self, case: &AlertCase, rules: &[RuleUnderTest]) -> Option<String> {
+        let firing = |rule: &RuleUnderTest| -> Vec<ReportedAlert> {
             let alerts = rule.alerts.iter().filter(|(_, alert)| alert.state() == AlertState::Firing);
             let annotations = |labels: &Labels| rule.annotations.get(labels).cloned().unwrap_or_default();
-            alerts.map(|(labels, _)| Alert(labels.clone(), Labels::from_pairs(annotations(labels)))).collect()
+            alerts.map(|(labels, _)| ReportedAlert(labels.clone(), Labels::from_pairs(annotations(labels)))).collect()
         };
         let named = rules.iter().filter(|rule| *rule.compiled.name == *case.name && rule.compiled.alert.is_some());
-        let mut got: Vec<Alert> = named.flat_map(firing).collect();
-        let mut want: Vec<Alert> = case
+        let mut got: Vec<ReportedAlert> = named.flat_map(firing).collect();
+        let mut want: Vec<ReportedAlert> = case
             .expected
             .iter()
             .map(|(labels, annotations)| {
                 let mut labels = Labels::from_pairs(labels).to_builder();
                 labels.set(super::super::alert::ALERT_NAME, &case.name);
-                Alert(labels.build(), Labels::from_pairs(annotations))
+                ReportedAlert(labels.build(), Labels::from_pairs(annotations))
             })
             .collect();
         got.sort();
@@ -205,52 +205,52 @@ impl Run<'_> {
             return None;
         }
         let (name, at) = (&case.name, format_duration_ms(case.at_ms));
-        let (want, got) = (shown_alerts(&want), shown_alerts(&got));
+        let (want, got) = (format_alerts(&want), format_alerts(&got));
         Some(self.named(format!("    alertname: {name}, time: {at}, \n        exp:{want}, \n        got:{got}")))
     }
 
     /// Prefixes a failure message with the test's name, if it has one.
-    fn named(&self, what: String) -> String {
+    fn named(&self, message: String) -> String {
         match self.test.name.as_str() {
-            "" => what,
-            name => format!("    name: {name},\n{what}"),
+            "" => message,
+            name => format!("    name: {name},\n{message}"),
         }
     }
 
     fn check_query(&self, case: &QueryCase, is_fuzzy: bool) -> Option<String> {
         let head = format!("    expr: {}, time: {}", Quoted(&case.expr), format_duration_ms(case.at_ms));
-        let got = self.query(&case.expr, self.test.start_ms + case.at_ms).and_then(elements);
+        let got = self.query(&case.expr, self.test.start_ms + case.at_ms).and_then(rule_samples);
         let (mut got, want) = match got.and_then(|got| Ok((got, expected(case)?))) {
             Ok(both) => both,
-            Err(why) => return Some(format!("{head}, err: {why}")),
+            Err(reason) => return Some(format!("{head}, err: {reason}")),
         };
         got.sort_by(|a, b| a.labels.cmp(&b.labels));
-        let same = |(a, b): (&Element, &Element)| a.labels == b.labels && is_same(&a.value, &b.value, is_fuzzy);
+        let same = |(a, b): (&RuleSample, &RuleSample)| a.labels == b.labels && is_same(&a.value, &b.value, is_fuzzy);
         if got.len() == want.len() && want.iter().zip(&got).all(same) {
             return None;
         }
-        let (want, got) = (shown_samples(&want), shown_samples(&got));
+        let (want, got) = (format_samples(&want), format_samples(&got));
         Some(self.named(format!("{head},\n        exp: {want}\n        got: {got}")))
     }
 }
 
 /// The expected samples of a query, sorted by labels.
-fn expected(case: &QueryCase) -> Result<Vec<Element>, String> {
+fn expected(case: &QueryCase) -> Result<Vec<RuleSample>, String> {
     let sample = |(labels, value, histogram): &(String, f64, String)| {
-        let wrong = |why: String| format!("labels {}: {why}", Quoted(labels));
+        let to_error = |reason: String| format!("labels {}: {reason}", Quoted(labels));
         let value = match histogram.as_str() {
             "" => Sample::Float(*value),
-            text => match parse_values(text).map_err(wrong)?.as_slice() {
+            text => match parse_values(text).map_err(to_error)?.as_slice() {
                 [Some(one)] => match &one.point {
                     Point::Histogram(h) => Sample::Histogram(Arc::clone(h)),
-                    Point::Float(v) => return Err(wrong(format!("expected histogram, got {v}"))),
+                    Point::Float(v) => return Err(to_error(format!("expected histogram, got {v}"))),
                 },
-                values => return Err(wrong(format!("expected 1 value, got {}", values.len()))),
+                values => return Err(to_error(format!("expected 1 value, got {}", values.len()))),
             },
         };
-        Ok(Element { labels: labels_of(labels).map_err(wrong)?, value })
+        Ok(RuleSample { labels: parse_labels(labels).map_err(to_error)?, value })
     };
-    let mut all = case.expected.iter().map(sample).collect::<Result<Vec<Element>, String>>()?;
+    let mut all = case.expected.iter().map(sample).collect::<Result<Vec<RuleSample>, String>>()?;
     all.sort_by(|a, b| a.labels.cmp(&b.labels));
     Ok(all)
 }

@@ -21,7 +21,7 @@ fn verdict(text: &str, ignores_unknown: bool, load: impl Fn(&str) -> Option<Stri
 }
 
 /// Trims every line.
-fn plain(text: &str) -> String {
+fn trim_lines(text: &str) -> String {
     text.lines().map(str::trim).collect::<Vec<_>>().join("\n")
 }
 
@@ -30,21 +30,23 @@ fn small_cases_get_the_verdicts_and_texts_of_promtool() {
     let Some(dir) = shared() else { return };
     let text = std::fs::read_to_string(dir.join("rules/testdata/unit_tests/verdicts.json")).unwrap();
     let all: Json = serde_json::from_str(&text).unwrap();
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+    let (mut mismatches, mut checked) = (Vec::new(), 0);
     for case in all["cases"].as_array().unwrap() {
         let rules = |name: &str| (name == "rules.yml").then(|| case["rules.yml"].as_str().unwrap().to_owned());
         let got = verdict(case["test"].as_str().unwrap(), false, rules);
-        let as_wanted = match case["verdict"].as_str().unwrap() {
+        let as_expected = match case["verdict"].as_str().unwrap() {
             "pass" => got.is_ok(),
-            _ => got.as_ref().is_err_and(|got| case["output"].as_str().is_none_or(|want| plain(want) == plain(got))),
+            _ => got
+                .as_ref()
+                .is_err_and(|got| case["output"].as_str().is_none_or(|want| trim_lines(want) == trim_lines(got))),
         };
         checked += 1;
-        if !as_wanted {
+        if !as_expected {
             let (name, want) = (&case["name"], case["output"].as_str().unwrap_or("pass"));
-            wrong.push(format!("{name}\nwant {want}\ngot  {}", got.err().unwrap_or("pass".into())));
+            mismatches.push(format!("{name}\nwant {want}\ngot  {}", got.err().unwrap_or("pass".into())));
         }
     }
-    assert!(wrong.is_empty(), "{} of {checked}:\n{}", wrong.len(), wrong.join("\n\n"));
+    assert!(mismatches.is_empty(), "{} of {checked}:\n{}", mismatches.len(), mismatches.join("\n\n"));
 }
 
 #[test]
@@ -58,6 +60,6 @@ fn files_get_the_verdicts_of_promtool() {
         let got = verdict(&text(name).unwrap(), false, text);
         assert_eq!(got.is_ok(), case["verdict"] == "pass", "{name}: {got:?}");
     }
-    let passed_over = verdict(&text("rules_run_extrafields.yml").unwrap(), true, text);
-    assert!(passed_over.is_ok(), "{passed_over:?}");
+    let lenient = verdict(&text("rules_run_extrafields.yml").unwrap(), true, text);
+    assert!(lenient.is_ok(), "{lenient:?}");
 }

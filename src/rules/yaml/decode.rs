@@ -7,20 +7,20 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::document::{Kind, Node};
+use super::document::{Node, YamlKind};
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
 /// Longer values are truncated in error messages.
-const SHOWN: usize = 10;
+const MAX_QUOTED_BYTES: usize = 10;
 
 /// Maximum number of nodes decoded per document. Every [`TEXT_BYTES`] of a string count as another node. Only nested
 /// aliases reach this limit.
-const MOST_NODES: usize = 1_000_000;
+const MAX_NODES: usize = 1_000_000;
 const TEXT_BYTES: usize = 100;
 
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub struct YamlDecoder {
     /// Ignores unknown fields instead of reporting them.
     ignores_unknown: bool,
     /// One line per error.
@@ -28,7 +28,7 @@ pub struct Decoder {
     /// An error that is reported instead of all others.
     fatal: Option<String>,
     /// Number of nodes decoded, counting every use of an alias.
-    read: usize,
+    nodes_read: usize,
 }
 
 /// The fields of a mapping.
@@ -42,12 +42,12 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns a field even if it is null.
-    pub fn any(&self, name: &str) -> Option<&'a Arc<Node>> {
+    pub fn get_including_null(&self, name: &str) -> Option<&'a Arc<Node>> {
         self.0.get(name).copied()
     }
 }
 
-impl Decoder {
+impl YamlDecoder {
     pub fn new(ignores_unknown: bool) -> Self {
         Self { ignores_unknown, ..Self::default() }
     }
@@ -65,28 +65,28 @@ impl Decoder {
 
     /// Counts nodes about to be decoded, and returns whether the limit is exceeded.
     fn is_exhausted(&mut self, nodes: usize) -> bool {
-        self.read = self.read.saturating_add(nodes + 1);
-        if self.read > MOST_NODES {
+        self.nodes_read = self.nodes_read.saturating_add(nodes + 1);
+        if self.nodes_read > MAX_NODES {
             self.fatal.get_or_insert_with(|| "yaml: document contains excessive aliasing".into());
         }
-        self.read > MOST_NODES
+        self.nodes_read > MAX_NODES
     }
 
-    fn mismatch(&mut self, node: &Node, wanted: &str) {
+    fn mismatch(&mut self, node: &Node, expected: &str) {
         let value = match &node.kind {
-            Kind::Scalar(text, _) if text.len() > SHOWN => {
-                format!(" `{}...`", &text[..text.floor_char_boundary(SHOWN - 3)])
+            YamlKind::Scalar(text, _) if text.len() > MAX_QUOTED_BYTES => {
+                format!(" `{}...`", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES - 3)])
             }
-            Kind::Scalar(text, _) => format!(" `{text}`"),
+            YamlKind::Scalar(text, _) => format!(" `{text}`"),
             _ => String::new(),
         };
-        let (line, tag) = (node.place.line, node.tag());
-        self.errors.push(format!("line {line}: cannot unmarshal {tag}{value} into {wanted}"));
+        let (line, tag) = (node.position.line, node.tag());
+        self.errors.push(format!("line {line}: cannot unmarshal {tag}{value} into {expected}"));
     }
 
     /// Decodes a mapping with the `known` fields. `kind` is the Go type name for error messages.
     pub fn fields<'a>(&mut self, node: &'a Node, kind: &str, known: &[&str]) -> Fields<'a> {
-        let Kind::Map(entries) = &node.kind else {
+        let YamlKind::Map(entries) = &node.kind else {
             if !node.is_null() {
                 self.mismatch(node, kind);
             }
@@ -97,7 +97,7 @@ impl Decoder {
         }
         let (mut fields, mut merged) = (Fields::default(), Vec::new());
         for (key, value) in entries {
-            let Kind::Scalar(name, _) = &key.kind else {
+            let YamlKind::Scalar(name, _) = &key.kind else {
                 self.mismatch(key, "string");
                 continue;
             };
@@ -105,11 +105,11 @@ impl Decoder {
                 "<<" => merged.push(value),
                 name if known.contains(&name) => drop(fields.0.insert(name, value)),
                 _ if self.ignores_unknown => {}
-                name => self.errors.push(format!("line {}: field {name} not found in type {kind}", key.place.line)),
+                name => self.errors.push(format!("line {}: field {name} not found in type {kind}", key.position.line)),
             }
         }
         for node in merged.into_iter().flat_map(|node| match &node.kind {
-            Kind::List(nodes) => nodes.iter().collect(),
+            YamlKind::List(nodes) => nodes.iter().collect(),
             _ => vec![node],
         }) {
             // The mapping's own keys override merged keys.
@@ -123,9 +123,9 @@ impl Decoder {
     fn keys_are_unique(&mut self, entries: &[(Arc<Node>, Arc<Node>)]) -> bool {
         let (mut seen, before) = (HashMap::new(), self.errors.len());
         for (key, _) in entries {
-            let Kind::Scalar(name, _) = &key.kind else { continue };
-            if let Some(first) = seen.insert(&**name, key.place.line) {
-                let (line, name) = (key.place.line, Quoted(name));
+            let YamlKind::Scalar(name, _) = &key.kind else { continue };
+            if let Some(first) = seen.insert(&**name, key.position.line) {
+                let (line, name) = (key.position.line, Quoted(name));
                 self.errors.push(format!("line {line}: mapping key {name} already defined at line {first}"));
             }
         }
@@ -136,8 +136,8 @@ impl Decoder {
     pub fn list<'a>(&mut self, node: Option<&'a Arc<Node>>, kind: &str) -> &'a [Arc<Node>] {
         match node.map(|node| (node, &node.kind)) {
             None => &[],
-            Some((_, Kind::List(items))) if self.is_exhausted(items.len()) => &[],
-            Some((_, Kind::List(items))) => items,
+            Some((_, YamlKind::List(items))) if self.is_exhausted(items.len()) => &[],
+            Some((_, YamlKind::List(items))) => items,
             Some((node, _)) => {
                 self.mismatch(node, kind);
                 &[]
@@ -149,9 +149,9 @@ impl Decoder {
     pub fn text(&mut self, node: Option<&Arc<Node>>) -> String {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
-            Some((node, Kind::Scalar(..))) if node.is_null() => String::new(),
-            Some((_, Kind::Scalar(text, _))) if self.is_exhausted(text.len() / TEXT_BYTES) => String::new(),
-            Some((_, Kind::Scalar(text, _))) => text.to_string(),
+            Some((node, YamlKind::Scalar(..))) if node.is_null() => String::new(),
+            Some((_, YamlKind::Scalar(text, _))) if self.is_exhausted(text.len() / TEXT_BYTES) => String::new(),
+            Some((_, YamlKind::Scalar(text, _))) => text.to_string(),
             Some((node, _)) => {
                 self.mismatch(node, "string");
                 String::new()
@@ -160,37 +160,37 @@ impl Decoder {
     }
 
     /// Decodes a map of strings.
-    pub fn texts(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
+    pub fn string_map(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
         let Some(node) = node else { return BTreeMap::new() };
-        let Kind::Map(entries) = &node.kind else {
+        let YamlKind::Map(entries) = &node.kind else {
             self.mismatch(node, "map[string]string");
             return BTreeMap::new();
         };
         if self.is_exhausted(entries.len()) || !self.keys_are_unique(entries) {
             return BTreeMap::new();
         }
-        let mut texts = BTreeMap::new();
+        let mut string_map = BTreeMap::new();
         for (key, value) in entries {
-            if matches!(&key.kind, Kind::Scalar(name, true) if &**name == "<<") {
+            if matches!(&key.kind, YamlKind::Scalar(name, true) if &**name == "<<") {
                 let merged = match &value.kind {
-                    Kind::List(nodes) => nodes.iter().collect(),
+                    YamlKind::List(nodes) => nodes.iter().collect(),
                     _ => vec![value],
                 };
-                for (name, value) in merged.into_iter().flat_map(|node| self.texts(Some(node))) {
-                    texts.entry(name).or_insert(value);
+                for (name, value) in merged.into_iter().flat_map(|node| self.string_map(Some(node))) {
+                    string_map.entry(name).or_insert(value);
                 }
                 continue;
             }
             let (name, value) = (self.text(Some(key)), self.text(Some(value)));
-            texts.insert(name, value);
+            string_map.insert(name, value);
         }
-        texts
+        string_map
     }
 
     pub fn int(&mut self, node: Option<&Arc<Node>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
-            Kind::Scalar(text, true) => text.replace('_', "").parse().ok(),
+            YamlKind::Scalar(text, true) => text.replace('_', "").parse().ok(),
             _ => None,
         };
         number.unwrap_or_else(|| {
@@ -202,7 +202,7 @@ impl Decoder {
     pub fn float(&mut self, node: Option<&Arc<Node>>) -> f64 {
         let Some(node) = node else { return 0.0 };
         let number = match &node.kind {
-            Kind::Scalar(text, true) => match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
+            YamlKind::Scalar(text, true) => match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
                 ".inf" if text.starts_with('-') => Some(f64::NEG_INFINITY),
                 ".inf" => Some(f64::INFINITY),
                 ".nan" => Some(f64::NAN),
@@ -219,7 +219,7 @@ impl Decoder {
     pub fn boolean(&mut self, node: Option<&Arc<Node>>) -> bool {
         let Some(node) = node else { return false };
         match &node.kind {
-            Kind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
+            YamlKind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
             _ => {
                 self.mismatch(node, "bool");
                 false
@@ -229,11 +229,11 @@ impl Decoder {
 
     /// Decodes a duration in milliseconds. An invalid duration is fatal, as in Prometheus, but we add its position.
     pub fn duration(&mut self, node: Option<&Arc<Node>>) -> Option<i64> {
-        let (text, place) = (self.text(Some(node?)), node?.place);
+        let (text, position) = (self.text(Some(node?)), node?.position);
         match parse_duration_ms(&text) {
             Ok(ms) => Some(ms),
-            Err(why) => {
-                self.fatal.get_or_insert_with(|| format!("{}:{}: {why}", place.line, place.column));
+            Err(error) => {
+                self.fatal.get_or_insert_with(|| format!("{}:{}: {error}", position.line, position.column));
                 None
             }
         }

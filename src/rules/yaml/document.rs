@@ -9,7 +9,7 @@ use granit_parser::{Event, Parser, ScalarStyle, Span};
 
 /// A line and column, both starting at 1. Both are zero if the position is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Place {
+pub struct YamlPosition {
     pub line: usize,
     /// Counted in characters.
     pub column: usize,
@@ -18,12 +18,12 @@ pub struct Place {
 #[derive(Debug, Clone)]
 pub struct Node {
     /// The start of the node.
-    pub place: Place,
-    pub kind: Kind,
+    pub position: YamlPosition,
+    pub kind: YamlKind,
 }
 
 #[derive(Debug, Clone)]
-pub enum Kind {
+pub enum YamlKind {
     /// The text, and whether it is unquoted. Only an unquoted scalar can be a number or null.
     Scalar(Box<str>, bool),
     List(Vec<Arc<Node>>),
@@ -35,10 +35,10 @@ impl Node {
     /// The YAML tag of the node's type.
     pub fn tag(&self) -> &'static str {
         match &self.kind {
-            Kind::List(_) => "!!seq",
-            Kind::Map(_) => "!!map",
-            Kind::Scalar(_, false) => "!!str",
-            Kind::Scalar(text, true) => match &**text {
+            YamlKind::List(_) => "!!seq",
+            YamlKind::Map(_) => "!!map",
+            YamlKind::Scalar(_, false) => "!!str",
+            YamlKind::Scalar(text, true) => match &**text {
                 text if is_null(text) => "!!null",
                 "true" | "True" | "TRUE" | "false" | "False" | "FALSE" => "!!bool",
                 text if text.replace('_', "").parse::<i64>().is_ok() => "!!int",
@@ -49,7 +49,7 @@ impl Node {
     }
 
     pub fn is_null(&self) -> bool {
-        matches!(&self.kind, Kind::Scalar(text, true) if is_null(text))
+        matches!(&self.kind, YamlKind::Scalar(text, true) if is_null(text))
     }
 }
 
@@ -63,22 +63,22 @@ fn is_float(text: &str) -> bool {
 }
 
 /// A list or mapping that is still being parsed.
-enum Open {
-    List(Place, usize, Vec<Arc<Node>>),
-    Map(Place, usize, Vec<(Arc<Node>, Arc<Node>)>, Option<Arc<Node>>),
+enum OpenCollection {
+    List(YamlPosition, usize, Vec<Arc<Node>>),
+    Map(YamlPosition, usize, Vec<(Arc<Node>, Arc<Node>)>, Option<Arc<Node>>),
 }
 
 /// Parses the first document. Returns its root, or `None` if it is empty, and whether more documents follow.
 pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
-    let (mut open, mut anchors): (Vec<Open>, HashMap<usize, Arc<Node>>) = (Vec::new(), HashMap::new());
+    let (mut open, mut anchors): (Vec<OpenCollection>, HashMap<usize, Arc<Node>>) = (Vec::new(), HashMap::new());
     let (mut root, mut documents) = (None, 0);
     for next in Parser::new_from_str(text) {
         let (event, span) = next.map_err(|e| format!("yaml: line {}: {}", e.marker().line(), e.info()))?;
-        let place = match &event {
+        let position = match &event {
             Event::Scalar(_, style @ (ScalarStyle::Literal | ScalarStyle::Folded), ..) => {
-                before_block(text, span.start.line(), *style).unwrap_or_else(|| place_of(&span))
+                block_indicator_position(text, span.start.line(), *style).unwrap_or_else(|| position_of(&span))
             }
-            _ => place_of(&span),
+            _ => position_of(&span),
         };
         let (node, anchor) = match event {
             Event::DocumentStart(..) => {
@@ -89,27 +89,29 @@ pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
                 continue;
             }
             Event::SequenceStart(_, anchor, _) => {
-                open.push(Open::List(place, anchor, Vec::new()));
+                open.push(OpenCollection::List(position, anchor, Vec::new()));
                 continue;
             }
             Event::MappingStart(_, anchor, _) => {
-                open.push(Open::Map(place, anchor, Vec::new(), None));
+                open.push(OpenCollection::Map(position, anchor, Vec::new(), None));
                 continue;
             }
             Event::SequenceEnd | Event::MappingEnd => match open.pop() {
-                Some(Open::List(place, anchor, items)) => (Arc::new(Node { place, kind: Kind::List(items) }), anchor),
-                Some(Open::Map(place, anchor, entries, _)) => {
-                    (Arc::new(Node { place, kind: Kind::Map(entries) }), anchor)
+                Some(OpenCollection::List(position, anchor, items)) => {
+                    (Arc::new(Node { position, kind: YamlKind::List(items) }), anchor)
+                }
+                Some(OpenCollection::Map(position, anchor, entries, _)) => {
+                    (Arc::new(Node { position, kind: YamlKind::Map(entries) }), anchor)
                 }
                 None => continue,
             },
             Event::Scalar(text, style, anchor, _) => {
-                let kind = Kind::Scalar(text.into(), style == ScalarStyle::Plain);
-                (Arc::new(Node { place, kind }), anchor)
+                let kind = YamlKind::Scalar(text.into(), style == ScalarStyle::Plain);
+                (Arc::new(Node { position, kind }), anchor)
             }
             Event::Alias(anchor) => match anchors.get(&anchor) {
                 Some(node) => (Arc::clone(node), 0),
-                None => return Err(format!("yaml: line {}: unknown anchor", place.line)),
+                None => return Err(format!("yaml: line {}: unknown anchor", position.line)),
             },
             _ => continue,
         };
@@ -117,8 +119,8 @@ pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
             anchors.insert(anchor, Arc::clone(&node));
         }
         match open.last_mut() {
-            Some(Open::List(_, _, items)) => items.push(node),
-            Some(Open::Map(_, _, entries, key)) => match key.take() {
+            Some(OpenCollection::List(_, _, items)) => items.push(node),
+            Some(OpenCollection::Map(_, _, entries, key)) => match key.take() {
                 Some(key) => entries.push((key, node)),
                 None => *key = Some(node),
             },
@@ -129,15 +131,15 @@ pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
     Ok((root.filter(|node: &Arc<Node>| !node.is_null()), documents > 1))
 }
 
-fn place_of(span: &Span) -> Place {
-    Place { line: span.start.line(), column: span.start.col() + 1 }
+fn position_of(span: &Span) -> YamlPosition {
+    YamlPosition { line: span.start.line(), column: span.start.col() + 1 }
 }
 
 /// Finds the `|` or `>` indicator of a block scalar whose text starts on `line`. Prometheus reports that position.
-fn before_block(text: &str, line: usize, style: ScalarStyle) -> Option<Place> {
+fn block_indicator_position(text: &str, line: usize, style: ScalarStyle) -> Option<YamlPosition> {
     let above = text.lines().take(line.saturating_sub(1)).enumerate();
     let (at, header) = above.filter(|(_, line)| !line.trim().is_empty()).last()?;
     let header = header.split(" #").next()?;
-    let sign = header.rfind(if style == ScalarStyle::Literal { '|' } else { '>' })?;
-    Some(Place { line: at + 1, column: header[..sign].chars().count() + 1 })
+    let indicator = header.rfind(if style == ScalarStyle::Literal { '|' } else { '>' })?;
+    Some(YamlPosition { line: at + 1, column: header[..indicator].chars().count() + 1 })
 }

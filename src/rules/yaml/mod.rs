@@ -7,5 +7,5 @@
 mod decode;
 mod document;
 
-pub use decode::{Decoder, Fields};
-pub use document::{Kind, Node, Place, parse};
+pub use decode::{Fields, YamlDecoder};
+pub use document::{Node, YamlKind, YamlPosition, parse};

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
 use super::*;
-use crate::store::counted::counting;
-use crate::store::faulty::{Fault, Faulty};
+use crate::store::counted::with_fetch_stats;
+use crate::store::faulty::{Fault, FaultyStore};
 
 fn content(len: usize) -> Bytes {
     (0..len).map(|i| (i * 31 / 7) as u8).collect::<Vec<_>>().into()
@@ -26,10 +26,10 @@ async fn cached(len: usize, config: CacheConfig) -> (CachedStore, Metrics, Path)
 }
 
 #[tokio::test]
-async fn ranges_come_out_as_they_are_in_the_file() {
+async fn ranges_match_file_content() {
     let len = 700_001;
     let (store, _, key) = cached(len, config(64 << 20, None)).await;
-    let whole = content(len);
+    let expected = content(len);
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let ranges = prop::collection::vec((0..len as u64, 1u64..200_000), 1..5);
     for _ in 0..60 {
@@ -37,7 +37,7 @@ async fn ranges_come_out_as_they_are_in_the_file() {
             ranges.new_tree(&mut runner).unwrap().current().into_iter().map(|(s, n)| s..s + n).collect();
         let got = store.get_ranges(&key, &ranges).await.unwrap();
         for (range, bytes) in ranges.iter().zip(&got) {
-            assert_eq!(*bytes, whole.slice(range.start as usize..(range.end as usize).min(len)), "{range:?}");
+            assert_eq!(*bytes, expected.slice(range.start as usize..(range.end as usize).min(len)), "{range:?}");
             assert_eq!(store.get_range(&key, range.clone()).await.unwrap(), bytes);
         }
     }
@@ -47,38 +47,46 @@ async fn ranges_come_out_as_they_are_in_the_file() {
 }
 
 #[tokio::test]
-async fn each_piece_is_fetched_once_and_counted_for_the_query_that_fetched_it() {
+async fn each_part_is_fetched_once_and_counted_for_the_fetching_query() {
     let (store, metrics, key) = cached(1 << 20, config(64 << 20, None)).await;
     let (first, second) = (Arc::new(FetchStats::default()), Arc::new(FetchStats::default()));
     // One request covers parts 0, 1 (adjacent) and 3 (across a small gap); part 12 needs another.
-    let ranges = [10..PIECE_BYTES + 1, 3 * PIECE_BYTES..3 * PIECE_BYTES + 5, 12 * PIECE_BYTES..12 * PIECE_BYTES + 1];
-    counting(first.clone(), store.get_ranges(&key, &ranges)).await.unwrap();
+    let ranges = [
+        10..CACHE_PART_BYTES + 1,
+        3 * CACHE_PART_BYTES..3 * CACHE_PART_BYTES + 5,
+        12 * CACHE_PART_BYTES..12 * CACHE_PART_BYTES + 1,
+    ];
+    with_fetch_stats(first.clone(), store.get_ranges(&key, &ranges)).await.unwrap();
     let totals = first.totals();
-    assert_eq!((totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses), (2, 5 * PIECE_BYTES, 0, 4));
+    assert_eq!(
+        (totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses),
+        (2, 5 * CACHE_PART_BYTES, 0, 4)
+    );
     // Part 2 was fetched to fill the gap.
-    counting(second.clone(), store.get_range(&key, 0..4 * PIECE_BYTES)).await.unwrap();
+    with_fetch_stats(second.clone(), store.get_range(&key, 0..4 * CACHE_PART_BYTES)).await.unwrap();
     let totals = second.totals();
     assert_eq!((totals.requests, totals.bytes, totals.cache_hits, totals.cache_misses), (0, 0, 4, 0));
     assert_eq!((metrics.fetch_requests.get(), metrics.cache_hits.get(), metrics.cache_misses.get()), (2, 4, 4));
 }
 
 /// Returns a store that counts its calls, and fails all of them if `fail` is set.
-fn gated(memory: Arc<InMemory>, calls: Arc<AtomicUsize>, fail: bool) -> Arc<dyn ObjectStore> {
-    let bucket = Faulty::over(memory, move |_, _| {
+fn counting_store(memory: Arc<InMemory>, calls: Arc<AtomicUsize>, fail: bool) -> Arc<dyn ObjectStore> {
+    let bucket = FaultyStore::over(memory, move |_, _| {
         calls.fetch_add(1, Ordering::SeqCst);
-        if fail { Fault::Before } else { Fault::None }
+        if fail { Fault::Reject } else { Fault::None }
     });
     bucket.store().clone()
 }
 
 #[tokio::test]
-async fn readers_that_miss_together_share_one_request_and_one_error() {
+async fn concurrent_misses_share_one_request_and_one_error() {
     for fail in [false, true] {
         let (memory, key, calls) = (Arc::new(InMemory::new()), Path::from("x"), Arc::new(AtomicUsize::new(0)));
         memory.put(&key, content(1 << 20).into()).await.unwrap();
-        let store = CachedStore::open(gated(memory, calls.clone(), fail), config(1 << 20, None), Metrics::default())
-            .await
-            .unwrap();
+        let store =
+            CachedStore::open(counting_store(memory, calls.clone(), fail), config(1 << 20, None), Metrics::default())
+                .await
+                .unwrap();
         // All readers join the fetch before it is polled.
         let file = 7;
         let claims: Vec<_> = (0..20).flat_map(|_| store.fetches(&key, file, &[2, 3])).collect();
@@ -90,7 +98,7 @@ async fn readers_that_miss_together_share_one_request_and_one_error() {
 }
 
 #[tokio::test]
-async fn a_reader_that_goes_away_leaves_nothing_behind() {
+async fn cancelled_reader_leaves_no_inflight_entry() {
     let (store, _, key) = cached(1 << 20, config(1 << 20, None)).await;
     let abandoned = store.fetches(&key, 7, &[1]);
     let other = store.fetches(&key, 7, &[1]);
@@ -104,24 +112,24 @@ async fn a_reader_that_goes_away_leaves_nothing_behind() {
 async fn memory_is_bounded() {
     let limit = 1 << 20;
     let (store, _, key) = cached(16 << 20, config(limit, None)).await;
-    for piece in 0..256 {
-        store.get_range(&key, piece * PIECE_BYTES..(piece + 1) * PIECE_BYTES).await.unwrap();
+    for part in 0..256 {
+        store.get_range(&key, part * CACHE_PART_BYTES..(part + 1) * CACHE_PART_BYTES).await.unwrap();
     }
     assert!(store.inner.cache.memory().usage() <= limit, "{}", store.inner.cache.memory().usage());
 }
 
 #[tokio::test]
-async fn the_disk_keeps_pieces_for_the_next_process() {
+async fn disk_cache_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Some((dir.path().join("cache"), 64 << 20));
     let (store, metrics, key) = cached(1 << 20, config(4 << 20, disk.clone())).await;
-    let whole = content(1 << 20);
-    assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), whole);
+    let expected = content(1 << 20);
+    assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), expected);
     store.close().await.unwrap();
     drop(store);
-    let (store, again, key) = cached(1 << 20, config(4 << 20, disk.clone())).await;
-    assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), whole);
-    assert_eq!((metrics.fetch_requests.get(), again.fetch_requests.get(), again.cache_hits.get()), (1, 0, 16));
+    let (store, restarted, key) = cached(1 << 20, config(4 << 20, disk.clone())).await;
+    assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), expected);
+    assert_eq!((metrics.fetch_requests.get(), restarted.fetch_requests.get(), restarted.cache_hits.get()), (1, 0, 16));
     drop(store);
     // Another cluster with the same bucket name must not see the cached parts.
     let other = CacheConfig { namespace: "other".into(), ..config(4 << 20, disk) };

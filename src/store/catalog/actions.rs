@@ -52,7 +52,7 @@ impl TableRules {
     /// complete without checkpoints.
     pub fn read_only() -> Self {
         let mut line = BytesMut::new();
-        push(&mut line, &Line { protocol: Some(Protocol::ours()), ..Line::default() });
+        push(&mut line, &ActionLine { protocol: Some(Protocol::restricted()), ..ActionLine::default() });
         let properties = BTreeMap::from([("delta.logRetentionDuration".to_owned(), "interval 36500 days".to_owned())]);
         Self { protocol: String::from_utf8_lossy(&line).trim_end().into(), properties }
     }
@@ -130,7 +130,7 @@ pub struct RemoveFile {
 /// One JSON line of a log entry.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(crate) struct Line {
+pub(crate) struct ActionLine {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) commit_info: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -159,11 +159,11 @@ impl Protocol {
     /// Highest supported reader version. Every Delta tool can read version 1.
     pub(crate) const READER_VERSION: i32 = 1;
     /// The protocol of schema 1: any Delta tool may write the table.
-    pub(crate) const FIRST: Self =
+    pub(crate) const UNRESTRICTED: Self =
         Self { min_reader_version: Self::READER_VERSION, min_writer_version: 2, writer_features: None };
 
     /// The protocol that lets any tool read the table, but only Metrolith write it.
-    pub(crate) fn ours() -> Self {
+    pub(crate) fn restricted() -> Self {
         let writer_features = Some(vec![WRITER_FEATURE.to_owned()]);
         Self { min_reader_version: Self::READER_VERSION, min_writer_version: 7, writer_features }
     }
@@ -253,7 +253,7 @@ struct StatsJson {
 }
 
 /// Parses the row count from a file's statistics; `None` if it is missing or the JSON is invalid.
-pub(crate) fn rows_of(stats: &str) -> Option<u64> {
+pub(crate) fn parse_row_count(stats: &str) -> Option<u64> {
     serde_json::from_str::<StatsJson>(stats).ok().map(|s| s.num_records)
 }
 
@@ -327,7 +327,7 @@ impl BlockTags {
     }
 }
 
-fn push(out: &mut BytesMut, line: &Line) {
+fn push(out: &mut BytesMut, line: &ActionLine) {
     // Serialising plain data with string keys cannot fail.
     match serde_json::to_writer(out.writer(), line) {
         Ok(()) => out.put_u8(b'\n'),
@@ -344,11 +344,13 @@ pub fn table_lines(table_id: &str, schema: &TableSchema, created_ms: i64, is_new
             out.put_slice(rules.protocol.as_bytes());
             out.put_u8(b'\n');
         }
-        None if is_new => push(&mut out, &Line { protocol: Some(Protocol::FIRST), ..Line::default() }),
+        None if is_new => {
+            push(&mut out, &ActionLine { protocol: Some(Protocol::UNRESTRICTED), ..ActionLine::default() })
+        }
         None => {}
     }
     let meta_data = Some(MetaData::new(table_id, schema, created_ms));
-    push(&mut out, &Line { meta_data, ..Line::default() });
+    push(&mut out, &ActionLine { meta_data, ..ActionLine::default() });
     out.freeze()
 }
 
@@ -361,22 +363,22 @@ pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile
         "operationParameters": { "appId": app, "sequence": sequence.to_string() },
         "engineInfo": concat!("metrolith/", env!("CARGO_PKG_VERSION")),
     });
-    push(&mut out, &Line { commit_info: Some(info), ..Line::default() });
+    push(&mut out, &ActionLine { commit_info: Some(info), ..ActionLine::default() });
     let txn = Txn { app_id: app.to_owned(), version: sequence as i64, last_updated: Some(timestamp_ms) };
-    push(&mut out, &Line { txn: Some(txn), ..Line::default() });
+    push(&mut out, &ActionLine { txn: Some(txn), ..ActionLine::default() });
     for file in removes {
-        push(&mut out, &Line { remove: Some(file.action(timestamp_ms)), ..Line::default() });
+        push(&mut out, &ActionLine { remove: Some(file.action(timestamp_ms)), ..ActionLine::default() });
     }
     // A compaction only rewrites existing data, so readers that tail the table must see no change.
     let data_change = removes.is_empty() || removes.iter().any(|file| file.data_change);
     for file in adds {
-        push(&mut out, &Line { add: Some(file.action(data_change)), ..Line::default() });
+        push(&mut out, &ActionLine { add: Some(file.action(data_change)), ..ActionLine::default() });
     }
     out.freeze()
 }
 
 /// Parses a log entry, skipping blank lines.
-pub(crate) fn parse_lines(bytes: &[u8]) -> Result<Vec<Line>, String> {
+pub(crate) fn parse_lines(bytes: &[u8]) -> Result<Vec<ActionLine>, String> {
     let text = std::str::from_utf8(bytes).map_err(|e| e.to_string())?;
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
     lines.map(|(n, line)| serde_json::from_str(line).map_err(|e| format!("line {}: {e}", n + 1))).collect()

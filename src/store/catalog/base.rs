@@ -11,45 +11,45 @@ use crate::store::error::Error;
 use crate::store::layout::TableDir;
 
 /// Maximum number of checkpoints to try, besides the hinted one, before replaying the whole log.
-const TRIES: usize = 3;
+const MAX_CHECKPOINT_ATTEMPTS: usize = 3;
 
-pub(super) struct Base {
+pub(super) struct ReplayBase {
     /// The snapshot that later log entries are applied to.
     pub(super) snapshot: TableSnapshot,
     /// A foreign checkpoint to use instead if log entries have been deleted.
-    pub(super) spare: Option<TableSnapshot>,
+    pub(super) fallback: Option<TableSnapshot>,
 }
 
-impl Base {
+impl ReplayBase {
     /// Finds the newest usable checkpoint whose version satisfies `is_committed`. Defaults to the empty table.
     pub(super) async fn find(
         bucket: &Bucket,
         dir: &TableDir,
-        is_decided: impl Fn(u64) -> bool + Send + Sync,
+        is_committed: impl Fn(u64) -> bool + Send + Sync,
     ) -> Result<Self, Error> {
-        let mut found = Self { snapshot: TableSnapshot::empty(dir), spare: None };
-        let named = match checkpoint::last_version(bucket, dir).await {
-            Ok(None) => return Ok(found),
-            Ok(named) => named.filter(|version| is_decided(*version)),
+        let mut base = Self { snapshot: TableSnapshot::empty(dir), fallback: None };
+        let hinted = match checkpoint::last_version(bucket, dir).await {
+            Ok(None) => return Ok(base),
+            Ok(hinted) => hinted.filter(|version| is_committed(*version)),
             Err(e @ Error::Corrupt { .. }) => {
                 tracing::warn!(table = %dir, error = %e, "corrupt checkpoint hint, listing checkpoints instead");
                 None
             }
             Err(e) => return Err(e),
         };
-        if let Some(version) = named
-            && found.try_checkpoint(bucket, dir, version).await?
+        if let Some(version) = hinted
+            && base.try_checkpoint(bucket, dir, version).await?
         {
-            return Ok(found);
+            return Ok(base);
         }
         let listed = foreign::versions(bucket, dir).await?.checkpoints;
-        let others = listed.into_iter().rev().filter(|version| is_decided(*version) && Some(*version) != named);
-        for version in others.take(TRIES) {
-            if found.try_checkpoint(bucket, dir, version).await? {
+        let others = listed.into_iter().rev().filter(|version| is_committed(*version) && Some(*version) != hinted);
+        for version in others.take(MAX_CHECKPOINT_ATTEMPTS) {
+            if base.try_checkpoint(bucket, dir, version).await? {
                 break;
             }
         }
-        Ok(found)
+        Ok(base)
     }
 
     /// Loads the checkpoint of `version` and returns whether it became the base. Checkpoints are only an optimisation,
@@ -68,7 +68,7 @@ impl Base {
             return Ok(true);
         }
         tracing::warn!(table = %dir, version, "checkpoint ignored: another tool wrote it or some of its data files");
-        self.spare.get_or_insert(snapshot);
+        self.fallback.get_or_insert(snapshot);
         Ok(false)
     }
 }

@@ -25,7 +25,7 @@ use parquet::basic::{Compression, ZstdLevel};
 use parquet::file::properties::WriterProperties;
 use serde::{Deserialize, Serialize};
 
-use super::actions::{Add, Format, Line, MetaData, Protocol, Remove, Txn};
+use super::actions::{ActionLine, Add, Format, MetaData, Protocol, Remove, Txn};
 use super::snapshot::TableSnapshot;
 use crate::env::work;
 use crate::store::bucket::Bucket;
@@ -33,11 +33,11 @@ use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 
 /// A checkpoint is written each time a table's version is a multiple of this.
-pub const EVERY: u64 = 50;
+pub const VERSION_INTERVAL: u64 = 50;
 
 /// The content of `_last_checkpoint`.
 #[derive(Serialize, Deserialize)]
-struct Hint {
+struct CheckpointHint {
     version: u64,
     /// Number of actions in the checkpoint.
     size: u64,
@@ -65,7 +65,7 @@ pub async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Erro
 
 async fn name(bucket: &Bucket, dir: &TableDir, version: u64, size: u64) -> Result<(), Error> {
     let key = layout::last_checkpoint(dir);
-    let hint = serde_json::to_vec(&Hint { version, size }).map_err(|e| Error::corrupt(&key, e))?;
+    let hint = serde_json::to_vec(&CheckpointHint { version, size }).map_err(|e| Error::corrupt(&key, e))?;
     bucket.put(&key, hint.into()).await
 }
 
@@ -77,11 +77,11 @@ pub(crate) async fn remove_from(
     versions: BTreeSet<u64>,
     first: u64,
 ) -> Result<(), Error> {
-    let left = match versions.range(..first).next_back() {
+    let remaining = match versions.range(..first).next_back() {
         Some(version) => read(bucket, dir, *version).await.ok().map(|checkpoint| (*version, checkpoint.size)),
         None => None,
     };
-    match left {
+    match remaining {
         Some((version, size)) => name(bucket, dir, version, size).await?,
         None => bucket.delete(&layout::last_checkpoint(dir)).await?,
     }
@@ -95,7 +95,7 @@ pub(crate) async fn remove_from(
 pub(crate) async fn last_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let key = layout::last_checkpoint(dir);
     let Some(bytes) = bucket.get_if_exists(&key).await? else { return Ok(None) };
-    let hint: Hint = serde_json::from_slice(&bytes).map_err(|e| Error::corrupt(&key, e))?;
+    let hint: CheckpointHint = serde_json::from_slice(&bytes).map_err(|e| Error::corrupt(&key, e))?;
     Ok(Some(hint.version))
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn read(bucket: &Bucket, dir: &TableDir, version: u64) -> Resul
     };
     // The Parquet reader checks lengths, but a corrupt page can be slow to decode, so keep this off the reactor.
     let dir = dir.clone();
-    let decoded = work::apart(async move { decode(&dir, version, bytes) }).await;
+    let decoded = work::offload(async move { decode(&dir, version, bytes) }).await;
     match decoded {
         Ok(checkpoint) => checkpoint.map_err(|e| Error::corrupt(&key, e)),
         Err(e) => Err(Error::corrupt(&key, e)),
@@ -115,7 +115,7 @@ pub(crate) async fn read(bucket: &Bucket, dir: &TableDir, version: u64) -> Resul
 }
 
 /// One row of a checkpoint: exactly one action.
-enum Row<'a> {
+enum ActionRow<'a> {
     Protocol(&'a Protocol),
     MetaData(&'a MetaData),
     Txn(&'a String, u64),
@@ -124,13 +124,13 @@ enum Row<'a> {
 }
 
 fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
-    let mut rows: Vec<Row> =
+    let mut rows: Vec<ActionRow> =
         Vec::with_capacity(2 + snapshot.txns.len() + snapshot.files.len() + snapshot.removed.len());
-    rows.extend(snapshot.protocol.iter().map(Row::Protocol));
-    rows.extend(snapshot.meta_data.iter().map(Row::MetaData));
-    rows.extend(snapshot.txns.iter().map(|(app, version)| Row::Txn(app, *version)));
-    rows.extend(snapshot.removed.values().map(|remove| Row::Remove(remove)));
-    rows.extend(snapshot.files.values().map(|add| Row::Add(add)));
+    rows.extend(snapshot.protocol.iter().map(ActionRow::Protocol));
+    rows.extend(snapshot.meta_data.iter().map(ActionRow::MetaData));
+    rows.extend(snapshot.txns.iter().map(|(app, version)| ActionRow::Txn(app, *version)));
+    rows.extend(snapshot.removed.values().map(|remove| ActionRow::Remove(remove)));
+    rows.extend(snapshot.files.values().map(|add| ActionRow::Add(add)));
     let columns = [
         ("txn", txn_column(&rows)),
         ("add", add_column(&rows)),
@@ -153,7 +153,7 @@ fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
 }
 
 /// Builds a struct column that is null in the rows where `present` is false.
-fn structure(present: Vec<bool>, children: Vec<(&str, ArrayRef)>) -> Result<StructArray, ArrowError> {
+fn struct_column(present: Vec<bool>, children: Vec<(&str, ArrayRef)>) -> Result<StructArray, ArrowError> {
     let (fields, arrays): (Vec<Field>, Vec<ArrayRef>) =
         children.into_iter().map(|(name, array)| (Field::new(name, array.data_type().clone(), true), array)).unzip();
     StructArray::try_new(Fields::from(fields), arrays, Some(NullBuffer::from(present)))
@@ -204,9 +204,10 @@ fn lists<'a>(values: impl Iterator<Item = Option<&'a [String]>> + Clone) -> Resu
     )
 }
 
-fn txn_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
-    let txns = || rows.iter().map(|row| if let Row::Txn(app, version) = row { Some((*app, *version)) } else { None });
-    structure(
+fn txn_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
+    let txns =
+        || rows.iter().map(|row| if let ActionRow::Txn(app, version) = row { Some((*app, *version)) } else { None });
+    struct_column(
         txns().map(|t| t.is_some()).collect(),
         vec![
             ("appId", strings(txns().map(|t| t.map(|(app, _)| app.as_str())))),
@@ -216,9 +217,9 @@ fn txn_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
     )
 }
 
-fn add_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
-    let adds = || rows.iter().map(|row| if let Row::Add(add) = row { Some(*add) } else { None });
-    structure(
+fn add_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
+    let adds = || rows.iter().map(|row| if let ActionRow::Add(add) = row { Some(*add) } else { None });
+    struct_column(
         adds().map(|a| a.is_some()).collect(),
         vec![
             ("path", strings(adds().map(|a| a.map(|a| a.path.as_str())))),
@@ -233,10 +234,10 @@ fn add_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
     )
 }
 
-fn remove_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
-    let removes = || rows.iter().map(|row| if let Row::Remove(remove) = row { Some(*remove) } else { None });
+fn remove_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
+    let removes = || rows.iter().map(|row| if let ActionRow::Remove(remove) = row { Some(*remove) } else { None });
     let values = removes().map(|r| r.and_then(|r| r.partition_values.as_ref()).map(optional_pairs));
-    structure(
+    struct_column(
         removes().map(|r| r.is_some()).collect(),
         vec![
             ("path", strings(removes().map(|r| r.map(|r| r.path.as_str())))),
@@ -249,10 +250,10 @@ fn remove_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
     )
 }
 
-fn meta_data_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
-    let metas = || rows.iter().map(|row| if let Row::MetaData(meta) = row { Some(*meta) } else { None });
+fn meta_data_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
+    let metas = || rows.iter().map(|row| if let ActionRow::MetaData(meta) = row { Some(*meta) } else { None });
     let present: Vec<bool> = metas().map(|m| m.is_some()).collect();
-    let format = structure(
+    let format = struct_column(
         present.clone(),
         vec![
             ("provider", strings(metas().map(|m| m.map(|m| m.format.provider.as_str())))),
@@ -260,7 +261,7 @@ fn meta_data_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
         ],
     )?;
     let partition_columns = lists(metas().map(|m| m.map(|m| m.partition_columns.as_slice())))?;
-    structure(
+    struct_column(
         present,
         vec![
             ("id", strings(metas().map(|m| m.map(|m| m.id.as_str())))),
@@ -273,12 +274,13 @@ fn meta_data_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
     )
 }
 
-fn protocol_column(rows: &[Row]) -> Result<StructArray, ArrowError> {
-    let protocols = || rows.iter().map(|row| if let Row::Protocol(protocol) = row { Some(*protocol) } else { None });
+fn protocol_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
+    let protocols =
+        || rows.iter().map(|row| if let ActionRow::Protocol(protocol) = row { Some(*protocol) } else { None });
     let version =
         |pick: fn(&Protocol) -> i32| -> ArrayRef { Arc::new(protocols().map(|p| p.map(pick)).collect::<Int32Array>()) };
     let features = lists(protocols().map(|p| p.and_then(|p| p.writer_features.as_deref())))?;
-    structure(
+    struct_column(
         protocols().map(|p| p.is_some()).collect(),
         vec![
             ("minReaderVersion", version(|p| p.min_reader_version)),
@@ -304,15 +306,15 @@ fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, Stri
         let (add, remove) = (action("add"), action("remove"));
         for row in 0..batch.num_rows() {
             let at = |column: Option<&StructArray>| {
-                column.filter(|column| column.is_valid(row)).map(|column| Cells { column: column.clone(), row })
+                column.filter(|column| column.is_valid(row)).map(|column| ActionCells { column: column.clone(), row })
             };
-            snapshot.apply_line(Line {
+            snapshot.apply_line(ActionLine {
                 commit_info: None,
-                protocol: at(protocol).map(Cells::protocol).transpose()?,
-                meta_data: at(meta_data).map(Cells::meta_data).transpose()?,
-                txn: at(txn).map(Cells::txn).transpose()?,
-                add: at(add).map(Cells::add).transpose()?,
-                remove: at(remove).map(Cells::remove).transpose()?,
+                protocol: at(protocol).map(ActionCells::protocol).transpose()?,
+                meta_data: at(meta_data).map(ActionCells::meta_data).transpose()?,
+                txn: at(txn).map(ActionCells::txn).transpose()?,
+                add: at(add).map(ActionCells::add).transpose()?,
+                remove: at(remove).map(ActionCells::remove).transpose()?,
             })?;
         }
     }
@@ -325,12 +327,12 @@ fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, Stri
 }
 
 /// The fields of one action in one row.
-struct Cells {
+struct ActionCells {
     column: StructArray,
     row: usize,
 }
 
-impl Cells {
+impl ActionCells {
     fn cell(&self, name: &str) -> Option<&ArrayRef> {
         self.column.column_by_name(name).filter(|array| array.is_valid(self.row))
     }
@@ -373,10 +375,10 @@ impl Cells {
     }
 
     fn protocol(self) -> Result<Protocol, String> {
-        let need = |name| self.int(name).ok_or_else(|| format!("protocol without {name}"));
+        let required = |name| self.int(name).ok_or_else(|| format!("protocol without {name}"));
         Ok(Protocol {
-            min_reader_version: need("minReaderVersion")?,
-            min_writer_version: need("minWriterVersion")?,
+            min_reader_version: required("minReaderVersion")?,
+            min_writer_version: required("minWriterVersion")?,
             writer_features: self.texts("writerFeatures"),
         })
     }

@@ -13,17 +13,17 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 
-use super::actions::{Line, parse_lines};
+use super::actions::{ActionLine, parse_lines};
 use super::{checkpoint, log};
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, LogFile, TableDir};
 
 /// Prefix of `engineInfo` in Metrolith's commits; the release version follows it.
-pub(crate) const ENGINE: &str = "metrolith/";
+pub(crate) const ENGINE_PREFIX: &str = "metrolith/";
 
 /// Maximum number of concurrent requests for log entries or data files.
-const REQUESTS: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// A version of a table that another tool wrote.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,18 +48,18 @@ impl fmt::Display for ForeignCommit {
 
 impl ForeignCommit {
     /// Describes the commit that consists of `lines`; `None` if Metrolith wrote it.
-    pub(crate) fn of(version: u64, lines: &[Line]) -> Option<Self> {
+    pub(crate) fn of(version: u64, lines: &[ActionLine]) -> Option<Self> {
         let info = lines.iter().find_map(|line| line.commit_info.as_ref());
-        let said = |name: &str| info.and_then(|info| info.get(name)).and_then(Value::as_str);
-        if said("engineInfo").is_some_and(|engine| engine.starts_with(ENGINE)) {
+        let info_field = |name: &str| info.and_then(|info| info.get(name)).and_then(Value::as_str);
+        if info_field("engineInfo").is_some_and(|engine| engine.starts_with(ENGINE_PREFIX)) {
             return None;
         }
         let file = lines.iter().find_map(|line| {
             let removed = line.remove.as_ref().map(|remove| &remove.path);
             removed.or(line.add.as_ref().map(|add| &add.path)).cloned()
         });
-        let writer = said("engineInfo").or(said("clientVersion")).unwrap_or("another tool");
-        let writer = said("operation").map_or(writer.to_owned(), |operation| format!("{writer} ({operation})"));
+        let writer = info_field("engineInfo").or(info_field("clientVersion")).unwrap_or("another tool");
+        let writer = info_field("operation").map_or(writer.to_owned(), |operation| format!("{writer} ({operation})"));
         Some(Self { version, writer, file })
     }
 
@@ -71,7 +71,7 @@ impl ForeignCommit {
 
 /// The changes that other tools made to a table, as returned by [`find`].
 #[derive(Debug, Clone, Default)]
-pub struct Foreign {
+pub struct ForeignChanges {
     /// Versions written by other tools, oldest first.
     pub commits: Vec<ForeignCommit>,
     /// Metrolith data files that these commits removed and that no longer exist in the bucket, relative to the table.
@@ -83,14 +83,14 @@ pub struct Foreign {
 }
 
 /// Scans a table's entire log for foreign commits.
-pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
+pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChanges, Error> {
     let versions = versions(bucket, dir).await?.entries;
     let read = |version: u64| async move {
         let lines = log::read_version(bucket, dir, version).await?;
         Ok::<_, Error>((version, lines.unwrap_or_default()))
     };
-    let mut entries = stream::iter(versions).map(read).buffered(REQUESTS);
-    let (mut found, mut removed) = (Foreign::default(), BTreeSet::new());
+    let mut entries = stream::iter(versions).map(read).buffered(MAX_CONCURRENT_REQUESTS);
+    let (mut found, mut removed) = (ForeignChanges::default(), BTreeSet::new());
     while let Some((version, lines)) = entries.try_next().await? {
         let Some(commit) = ForeignCommit::of(version, &lines) else {
             found.last_own = Some(version);
@@ -105,11 +105,11 @@ pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
     drop(entries);
     // Ignore files that one foreign commit added and a later one removed.
     let ours = removed.into_iter().filter(|path| !found.added.contains(path));
-    let look = |path: String| async move {
+    let check_missing = |path: String| async move {
         let exists = bucket.exists(&layout::table_file(dir, &path)).await?;
         Ok::<_, Error>((!exists).then_some(path))
     };
-    let lost = stream::iter(ours).map(look).buffered(REQUESTS).try_collect::<Vec<_>>().await?;
+    let lost = stream::iter(ours).map(check_missing).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await?;
     found.lost = lost.into_iter().flatten().collect();
     Ok(found)
 }
@@ -118,13 +118,14 @@ pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<Foreign, Error> {
 ///
 /// Commits after Metrolith's newest version are deleted, because the cluster has assigned or will assign those version
 /// numbers itself. Earlier ones are replaced by empty commits, so that the log has no gap.
-pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &Foreign) -> Result<(), Error> {
+pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges) -> Result<(), Error> {
     let Some(first) = found.commits.first().map(|commit| commit.version) else { return Ok(()) };
     // Delete checkpoints first, or they would preserve the undone changes.
-    let Versions { entries, checkpoints } = versions(bucket, dir).await?;
-    let begins = (0..first).rev().take_while(|version| entries.contains(version)).last().unwrap_or(first);
-    let is_whole = first > 0 && (begins == 0 || checkpoints.range(begins - 1..first).next().is_some());
-    if !is_whole {
+    let LogListing { entries, checkpoints } = versions(bucket, dir).await?;
+    let contiguous_from = (0..first).rev().take_while(|version| entries.contains(version)).last().unwrap_or(first);
+    let is_replayable =
+        first > 0 && (contiguous_from == 0 || checkpoints.range(contiguous_from - 1..first).next().is_some());
+    if !is_replayable {
         let reason = "undoing it would destroy the table: earlier log entries are missing or not from Metrolith";
         return Err(Error::corrupt(layout::log_entry(dir, first), reason));
     }
@@ -133,24 +134,24 @@ pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &Foreign) -> Result<()
     for commit in found.commits.iter().rev() {
         let key = layout::log_entry(dir, commit.version);
         // Another run may have undone the commit, and the cluster may have written this version since.
-        let found_again = bucket.get_if_exists(&key).await?;
-        if found_again.and_then(|bytes| ForeignCommit::of_bytes(commit.version, &bytes)).is_none() {
+        let current = bucket.get_if_exists(&key).await?;
+        if current.and_then(|bytes| ForeignCommit::of_bytes(commit.version, &bytes)).is_none() {
             continue;
         }
         if Some(commit.version) > found.last_own {
             bucket.delete(&key).await?;
         } else {
-            bucket.put(&key, nothing(&commit.writer)).await?;
+            bucket.put(&key, empty_commit(&commit.writer)).await?;
         }
     }
     Ok(())
 }
 
 /// Renders a Metrolith commit that changes nothing.
-fn nothing(instead_of: &str) -> Bytes {
+fn empty_commit(replaced_writer: &str) -> Bytes {
     let info = serde_json::json!({ "commitInfo": {
         "operation": "UNDO",
-        "operationParameters": { "writer": instead_of },
+        "operationParameters": { "writer": replaced_writer },
         "engineInfo": concat!("metrolith/", env!("CARGO_PKG_VERSION")),
     }});
     format!("{info}\n").into()
@@ -158,14 +159,14 @@ fn nothing(instead_of: &str) -> Bytes {
 
 /// The versions of the entries and checkpoints in a log directory.
 #[derive(Default)]
-pub(crate) struct Versions {
+pub(crate) struct LogListing {
     pub(crate) entries: BTreeSet<u64>,
     pub(crate) checkpoints: BTreeSet<u64>,
 }
 
 /// Lists the log of a table.
-pub(crate) async fn versions(bucket: &Bucket, dir: &TableDir) -> Result<Versions, Error> {
-    let mut found = Versions::default();
+pub(crate) async fn versions(bucket: &Bucket, dir: &TableDir) -> Result<LogListing, Error> {
+    let mut found = LogListing::default();
     let mut listed = bucket.list(&layout::log(dir), None);
     while let Some(object) = listed.try_next().await? {
         match layout::parse_log_name(object.location.filename().unwrap_or_default()) {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::actions::{BlockTags, Line};
+use super::actions::{ActionLine, BlockTags};
 use super::snapshot::{TableSnapshot, is_flush};
 use crate::model::TenantId;
 
@@ -33,9 +33,9 @@ impl Horizon {
     }
 
     /// Computes the horizon of `version` from its `lines` and the `previous` version's horizon.
-    pub(super) fn next(before: Option<Self>, version: u64, lines: &[Line]) -> Self {
-        let newest_ms = before.map_or(i64::MIN, |before| before.newest_ms);
-        let history = if is_flush(lines) { before.and_then(|before| before.history) } else { Some(version) };
+    pub(super) fn next(previous: Option<Self>, version: u64, lines: &[ActionLine]) -> Self {
+        let newest_ms = previous.map_or(i64::MIN, |previous| previous.newest_ms);
+        let history = if is_flush(lines) { previous.and_then(|previous| previous.history) } else { Some(version) };
         let added = lines.iter().filter_map(|line| line.add.as_ref()).map(|add| {
             match add.tags.as_ref().and_then(BlockTags::from_map) {
                 Some(tags) => tags.range.end,
@@ -52,18 +52,18 @@ impl Horizon {
 /// The known horizons, by tenant.
 #[derive(Default)]
 pub struct Horizons {
-    known: Mutex<Known>,
+    state: Mutex<HorizonMap>,
     /// Notified when there is a change to save.
-    noted: Notify,
+    changed: Notify,
 }
 
 #[derive(Default)]
-struct Known {
-    all: HashMap<TenantId, Entry>,
+struct HorizonMap {
+    all: HashMap<TenantId, HorizonEntry>,
     unsaved: BTreeMap<TenantId, Horizon>,
 }
 
-struct Entry {
+struct HorizonEntry {
     horizon: Horizon,
     /// Whether the entry was restored from disk. Any horizon that this process computes replaces it, even one of an
     /// older version.
@@ -72,42 +72,42 @@ struct Entry {
 
 impl Horizons {
     pub fn get(&self, tenant: &TenantId) -> Option<Horizon> {
-        self.known.lock().all.get(tenant).map(|entry| entry.horizon)
+        self.state.lock().all.get(tenant).map(|entry| entry.horizon)
     }
 
     /// Records a horizon, unless this process has already recorded one of a newer version.
-    pub(super) fn note(&self, tenant: &TenantId, horizon: Horizon) {
-        let mut known = self.known.lock();
-        let is_older = |entry: &Entry| !entry.is_restored && entry.horizon.version > horizon.version;
-        if known.all.get(tenant).is_some_and(|entry| is_older(entry) || entry.horizon == horizon) {
+    pub(super) fn record(&self, tenant: &TenantId, horizon: Horizon) {
+        let mut state = self.state.lock();
+        let is_older = |entry: &HorizonEntry| !entry.is_restored && entry.horizon.version > horizon.version;
+        if state.all.get(tenant).is_some_and(|entry| is_older(entry) || entry.horizon == horizon) {
             return;
         }
-        known.all.insert(tenant.clone(), Entry { horizon, is_restored: false });
-        known.unsaved.insert(tenant.clone(), horizon);
-        drop(known);
-        self.noted.notify_one();
+        state.all.insert(tenant.clone(), HorizonEntry { horizon, is_restored: false });
+        state.unsaved.insert(tenant.clone(), horizon);
+        drop(state);
+        self.changed.notify_one();
     }
 
     /// Restores the horizons that an earlier process saved, for tenants that have none yet.
     pub fn restore(&self, saved: impl IntoIterator<Item = (TenantId, Horizon)>) {
-        let mut known = self.known.lock();
+        let mut state = self.state.lock();
         for (tenant, horizon) in saved {
-            known.all.entry(tenant).or_insert(Entry { horizon, is_restored: true });
+            state.all.entry(tenant).or_insert(HorizonEntry { horizon, is_restored: true });
         }
     }
 
     /// Returns the horizons that changed since the last call.
     pub fn take_unsaved(&self) -> BTreeMap<TenantId, Horizon> {
-        std::mem::take(&mut self.known.lock().unsaved)
+        std::mem::take(&mut self.state.lock().unsaved)
     }
 
     pub fn all(&self) -> BTreeMap<TenantId, Horizon> {
-        self.known.lock().all.iter().map(|(tenant, entry)| (tenant.clone(), entry.horizon)).collect()
+        self.state.lock().all.iter().map(|(tenant, entry)| (tenant.clone(), entry.horizon)).collect()
     }
 
     /// Waits until a horizon changes.
-    pub async fn noted(&self) {
-        self.noted.notified().await;
+    pub async fn changed(&self) {
+        self.changed.notified().await;
     }
 }
 
@@ -118,8 +118,8 @@ mod tests {
     use super::super::tests::files_of_flush;
     use super::super::{AddFile, RemoveFile, TableSchema, Tables, actions, write_version};
     use super::*;
-    use crate::store::faulty::{Fault, Faulty};
-    use crate::store::layout::{Spelling, TableDir};
+    use crate::store::faulty::{Fault, FaultyStore};
+    use crate::store::layout::{DirEncoding, TableDir};
     use crate::store::{Bucket, Metrics};
 
     fn tenant() -> TenantId {
@@ -127,13 +127,14 @@ mod tests {
     }
 
     fn dir() -> TableDir {
-        TableDir::new(&tenant(), Spelling::At)
+        TableDir::new(&tenant(), DirEncoding::At)
     }
 
     /// Log entries of a table: flushes, a compaction, a removal, an import and a foreign file.
     fn contents() -> Vec<Bytes> {
-        let commit = |app: &str, n, adds: &[AddFile], gone: &[RemoveFile]| actions::commit_lines(app, n, 1, adds, gone);
-        let gone = |n, data_change| {
+        let commit =
+            |app: &str, n, adds: &[AddFile], removes: &[RemoveFile]| actions::commit_lines(app, n, 1, adds, removes);
+        let removes = |n, data_change| {
             let remove = |add: AddFile| RemoveFile { file: add.file, size: add.size, data_change };
             files_of_flush(n).into_iter().map(remove).collect::<Vec<_>>()
         };
@@ -147,27 +148,27 @@ mod tests {
                 .concat()
                 .into(),
             commit("shard-1-3", 1, &files_of_flush(1), &[]),
-            commit("compactor", 2, &merged, &gone(0, false)),
+            commit("compactor", 2, &merged, &removes(0, false)),
             commit("shard-1-3", 3, &files_of_flush(3), &[]),
-            commit("compactor", 4, &[], &gone(3, true)),
+            commit("compactor", 4, &[], &removes(3, true)),
             commit("importer", 5, &files_of_flush(2), &[]),
             foreign.into(),
         ]
     }
 
     #[tokio::test]
-    async fn versions_on_their_way_say_as_much_as_the_table_without_the_bucket() {
+    async fn horizon_is_derived_from_pending_versions_without_the_bucket() {
         let (bucket, contents) = (Bucket::open("memory://").unwrap(), contents());
-        let away = Tables::new(Faulty::over(bucket.store().clone(), |_, _| Fault::Before), Metrics::default());
+        let offline = Tables::new(FaultyStore::over(bucket.store().clone(), |_, _| Fault::Reject), Metrics::default());
         let read = Tables::new(bucket.clone(), Metrics::default());
         for (version, content) in (0..).zip(&contents) {
             write_version(&bucket, &Metrics::default(), &dir(), version, content).await.unwrap();
             let table = Horizon::of(&read.at(&dir(), Some(version), |_| None).await.unwrap()).unwrap();
-            let known = away.horizon(&dir(), version, |n| contents.get(n as usize).cloned()).unwrap();
+            let known = offline.horizon(&dir(), version, |n| contents.get(n as usize).cloned()).unwrap();
             assert_eq!((known.version, known.history), (version, table.history), "version {version}");
             assert!(known.newest_ms >= table.newest_ms, "version {version}");
-            let is_certain = version < 4;
-            assert!(!is_certain || known == table, "version {version}");
+            let is_exact = version < 4;
+            assert!(!is_exact || known == table, "version {version}");
             assert_eq!(known.newest_ms == i64::MAX, version == 6, "a foreign file makes the horizon unbounded");
             assert_eq!(read.horizons().get(&tenant()), Some(table));
         }
@@ -187,11 +188,11 @@ mod tests {
     }
 
     #[test]
-    fn what_this_process_read_counts_more_than_what_an_earlier_one_kept() {
+    fn recorded_horizons_override_restored_ones() {
         let (horizons, one) = (Horizons::default(), |version| Horizon { version, history: None, newest_ms: 5 });
         horizons.restore([(tenant(), one(9))]);
-        horizons.note(&tenant(), one(3));
-        horizons.note(&tenant(), one(2));
+        horizons.record(&tenant(), one(3));
+        horizons.record(&tenant(), one(2));
         horizons.restore([(tenant(), one(9))]);
         assert_eq!(horizons.get(&tenant()), Some(one(3)));
         assert_eq!(horizons.take_unsaved(), [(tenant(), one(3))].into());

@@ -20,11 +20,11 @@ use crate::env::{Disk, DiskFile};
 use crate::model::TenantId;
 
 /// The start of the file, including the format version.
-const HEADING: &str = "metrolith horizons 1";
+const HEADER: &str = "metrolith horizons 1";
 /// Maximum file size to read; enough for a million tenants.
 const MAX_BYTES: u64 = 1 << 30;
 /// Number of outdated lines that never triggers a rewrite, however few tables there are.
-const OUTDATED: usize = 10_000;
+const OUTDATED_ALLOWANCE: usize = 10_000;
 
 pub struct HorizonFile {
     disk: Arc<dyn Disk>,
@@ -61,9 +61,9 @@ impl HorizonFile {
         all: impl FnOnce() -> BTreeMap<TenantId, Horizon>,
     ) -> io::Result<()> {
         let Some(file) = self.file.take() else { return self.rewrite(&all()) };
-        if self.lines + changed.len() > OUTDATED {
+        if self.lines + changed.len() > OUTDATED_ALLOWANCE {
             let all = all();
-            if self.lines + changed.len() > OUTDATED + 2 * all.len() {
+            if self.lines + changed.len() > OUTDATED_ALLOWANCE + 2 * all.len() {
                 return self.rewrite(&all);
             }
         }
@@ -77,7 +77,7 @@ impl HorizonFile {
 
     /// Atomically replaces the file with a new one that has one line per table.
     fn rewrite(&mut self, all: &BTreeMap<TenantId, Horizon>) -> io::Result<()> {
-        let text = format!("{HEADING} {}\n{}", self.owner, encode(all));
+        let text = format!("{HEADER} {}\n{}", self.owner, encode(all));
         let new = self.path.with_extension("new");
         let file = self.disk.create(&new)?;
         file.write_at(0, text.as_bytes())?;
@@ -113,8 +113,8 @@ fn encode(horizons: &BTreeMap<TenantId, Horizon>) -> String {
 
 fn decode(text: &str, owner: &str) -> HashMap<TenantId, Horizon> {
     let mut lines = text.split_inclusive('\n');
-    let heading = lines.next().and_then(|line| line.strip_prefix(HEADING));
-    if heading.is_none_or(|rest| rest.trim() != owner) {
+    let header = lines.next().and_then(|line| line.strip_prefix(HEADER));
+    if header.is_none_or(|rest| rest.trim() != owner) {
         return HashMap::new();
     }
     // The last line for a table is the newest and overrides earlier ones.
@@ -122,8 +122,8 @@ fn decode(text: &str, owner: &str) -> HashMap<TenantId, Horizon> {
 }
 
 fn decode_line(line: &str) -> Option<(TenantId, Horizon)> {
-    let (sum, line) = line.split_once(' ')?;
-    if u32::from_str_radix(sum, 16).ok()? != crc32fast::hash(line.as_bytes()) {
+    let (checksum, line) = line.split_once(' ')?;
+    if u32::from_str_radix(checksum, 16).ok()? != crc32fast::hash(line.as_bytes()) {
         return None;
     }
     let mut words = line.splitn(4, ' ');
@@ -173,16 +173,16 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_the_release_before_is_read() {
+    fn reads_a_file_from_the_previous_release() {
         let disk = disk();
         open(&disk, "c1").0.save(&BTreeMap::new(), || horizons(7)).unwrap();
-        let kept = golden("horizons_1.txt", &bytes(&disk));
-        let kept = String::from_utf8(kept).unwrap();
-        assert_eq!(decode(&kept, "c1 s3://metrics/a b").into_iter().collect::<BTreeMap<_, _>>(), horizons(7));
+        let stored = golden("horizons_1.txt", &bytes(&disk));
+        let stored = String::from_utf8(stored).unwrap();
+        assert_eq!(decode(&stored, "c1 s3://metrics/a b").into_iter().collect::<BTreeMap<_, _>>(), horizons(7));
     }
 
     #[test]
-    fn changes_are_added_and_found_by_the_next_process() {
+    fn changes_are_appended_and_survive_a_restart() {
         let disk = disk();
         let (mut file, saved) = open(&disk, "c1");
         assert!(saved.is_empty());
@@ -199,37 +199,37 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_not_known_and_the_rest_is() {
+    fn only_corrupt_lines_are_skipped() {
         let disk = disk();
         open(&disk, "c1").0.save(&BTreeMap::new(), || horizons(7)).unwrap();
-        let whole = bytes(&disk);
-        let heading = whole.iter().position(|byte| *byte == b'\n').unwrap();
-        for at in 0..whole.len() {
+        let intact = bytes(&disk);
+        let header = intact.iter().position(|byte| *byte == b'\n').unwrap();
+        for at in 0..intact.len() {
             let file = disk.open(&Path::new(DIR).join("horizons")).unwrap();
-            file.write_at(at as u64, &[whole[at] ^ 0x15]).unwrap();
+            file.write_at(at as u64, &[intact[at] ^ 0x15]).unwrap();
             let found = open(&disk, "c1").1;
             assert!(found.iter().all(|(tenant, horizon)| horizons(7).get(tenant) == Some(horizon)), "byte {at}");
             // A corrupt newline also invalidates the next line.
-            let least = if at <= heading { 0 } else { 1 };
-            assert!((least..3).contains(&found.len()), "byte {at}: {found:?}");
-            file.write_at(at as u64, &whole[at..=at]).unwrap();
+            let min_intact = if at <= header { 0 } else { 1 };
+            assert!((min_intact..3).contains(&found.len()), "byte {at}: {found:?}");
+            file.write_at(at as u64, &intact[at..=at]).unwrap();
         }
         // Truncate the file, as a power failure would.
         let file = disk.create(&Path::new(DIR).join("horizons")).unwrap();
-        file.write_at(0, &whole[..whole.len() - 1]).unwrap();
+        file.write_at(0, &intact[..intact.len() - 1]).unwrap();
         assert_eq!(open(&disk, "c1").1.len(), 2);
     }
 
     #[test]
-    fn outdated_lines_go_before_they_are_most_of_the_file() {
+    fn rewrites_limit_the_number_of_outdated_lines() {
         let disk = disk();
         let (mut file, _) = open(&disk, "c1");
-        let mut most = 0;
-        for version in 0..2 * OUTDATED as u64 {
+        let mut max_lines = 0;
+        for version in 0..2 * OUTDATED_ALLOWANCE as u64 {
             file.save(&horizons(version), || horizons(version)).unwrap();
-            most = most.max(file.lines);
+            max_lines = max_lines.max(file.lines);
         }
-        assert!(most <= OUTDATED + 6 && file.lines < most, "{most} {}", file.lines);
-        assert_eq!(open(&disk, "c1").1, horizons(2 * OUTDATED as u64 - 1));
+        assert!(max_lines <= OUTDATED_ALLOWANCE + 6 && file.lines < max_lines, "{max_lines} {}", file.lines);
+        assert_eq!(open(&disk, "c1").1, horizons(2 * OUTDATED_ALLOWANCE as u64 - 1));
     }
 }

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::actions::{self, Line};
+use super::actions::{self, ActionLine};
 use super::foreign::ForeignCommit;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
@@ -20,11 +20,11 @@ const ENTRY_MAX_BYTES: usize = 64 << 20;
 
 /// The outcome of a successful [`write_version`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Written {
+pub enum VersionWrite {
     /// This call created the entry.
-    Now,
+    Created,
     /// The bucket already held the same bytes.
-    Before,
+    AlreadyPresent,
 }
 
 /// Ensures that `version` of a table is in the bucket with exactly these bytes.
@@ -38,13 +38,13 @@ pub async fn write_version(
     dir: &TableDir,
     version: u64,
     bytes: &Bytes,
-) -> Result<Written, Error> {
+) -> Result<VersionWrite, Error> {
     let key = layout::log_entry(dir, version);
-    let compare = |found: Bytes| {
-        if found == *bytes {
-            return Ok(Written::Before);
+    let compare = |existing: Bytes| {
+        if existing == *bytes {
+            return Ok(VersionWrite::AlreadyPresent);
         }
-        Err(match ForeignCommit::of_bytes(version, &found) {
+        Err(match ForeignCommit::of_bytes(version, &existing) {
             Some(commit) => Error::Foreign { tenant: dir.tenant().clone(), bucket: bucket.url().to_owned(), commit },
             None => Error::corrupt(
                 &key,
@@ -52,33 +52,37 @@ pub async fn write_version(
             ),
         })
     };
-    if let Some(found) = bucket.get_if_exists(&key).await? {
+    if let Some(existing) = bucket.get_if_exists(&key).await? {
         metrics.versions_repeated.inc();
-        return compare(found);
+        return compare(existing);
     }
-    let answer = match bucket.create(&key, bytes.clone()).await {
+    let result = match bucket.create(&key, bytes.clone()).await {
         Err(object_store::Error::NotImplemented { .. } | object_store::Error::NotSupported { .. }) => {
             bucket.put(&key, bytes.clone()).await
         }
-        answer => answer.map_err(|e| Error::bucket("create", &key, e)),
+        result => result.map_err(|e| Error::bucket("create", &key, e)),
     };
-    match answer {
+    match result {
         Ok(()) => {
             metrics.versions_written.inc();
-            Ok(Written::Now)
+            Ok(VersionWrite::Created)
         }
-        Err(refused) => match bucket.get_if_exists(&key).await? {
-            Some(found) => {
+        Err(error) => match bucket.get_if_exists(&key).await? {
+            Some(existing) => {
                 metrics.versions_repeated.inc();
-                compare(found)
+                compare(existing)
             }
-            None => Err(refused),
+            None => Err(error),
         },
     }
 }
 
 /// Fetches and parses the log entry of `version`; `None` if it is not in the bucket.
-pub(crate) async fn read_version(bucket: &Bucket, dir: &TableDir, version: u64) -> Result<Option<Vec<Line>>, Error> {
+pub(crate) async fn read_version(
+    bucket: &Bucket,
+    dir: &TableDir,
+    version: u64,
+) -> Result<Option<Vec<ActionLine>>, Error> {
     let key = layout::log_entry(dir, version);
     match bucket.get_if_exists(&key).await? {
         Some(bytes) => parse(&key, &bytes).map(Some),
@@ -87,7 +91,7 @@ pub(crate) async fn read_version(bucket: &Bucket, dir: &TableDir, version: u64) 
 }
 
 /// Parses a log entry. `key` is used only in errors.
-pub(crate) fn parse(key: &object_store::path::Path, bytes: &[u8]) -> Result<Vec<Line>, Error> {
+pub(crate) fn parse(key: &object_store::path::Path, bytes: &[u8]) -> Result<Vec<ActionLine>, Error> {
     if bytes.len() > ENTRY_MAX_BYTES {
         return Err(Error::corrupt(key, format_args!("log entry is too large: {} bytes", bytes.len())));
     }

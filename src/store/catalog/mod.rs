@@ -31,7 +31,7 @@ pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableRules, TableSc
 pub use foreign::ForeignCommit;
 pub use horizon::{Horizon, Horizons};
 pub use horizon_file::HorizonFile;
-pub use log::{Written, write_version};
+pub use log::{VersionWrite, write_version};
 pub use snapshot::{Block, BlockFile, TableSnapshot};
 pub use tables::Tables;
 

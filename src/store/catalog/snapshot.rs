@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use object_store::path::Path;
 
-use super::actions::{Add, BlockTags, Line, MetaData, Protocol, Remove, rows_of};
+use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove, parse_row_count};
 use super::foreign::ForeignCommit;
 use crate::block::{self, FileRef, Kind};
 use crate::model::{BlockName, TenantId, TimeRange};
@@ -19,7 +19,7 @@ use crate::store::layout::{self, DataFile, TableDir};
 
 /// How long the tombstone of a removed file is kept, in milliseconds. It protects the file for readers of older
 /// versions.
-pub const TOMBSTONE_MS: i64 = 48 * 3600 * 1000;
+pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
 
 /// One Parquet file of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,8 +138,8 @@ impl TableSnapshot {
 
     /// The blocks of `resolution` that may hold a sample in `range`.
     pub fn blocks_in<'a>(&'a self, resolution: &'a str, range: TimeRange) -> impl Iterator<Item = &'a Arc<Block>> {
-        let begun = self.blocks.partition_point(|block| block.tags.range.start <= range.end);
-        self.blocks[..begun].iter().filter(move |b| b.resolution == resolution && b.tags.range.overlaps(&range))
+        let end = self.blocks.partition_point(|block| block.tags.range.start <= range.end);
+        self.blocks[..end].iter().filter(move |b| b.resolution == resolution && b.tags.range.overlaps(&range))
     }
 
     /// The table's Delta id; empty before the first version.
@@ -175,7 +175,7 @@ impl TableSnapshot {
     }
 
     /// Advances the snapshot to `version` by applying that version's `lines`.
-    pub(crate) fn apply(&mut self, version: u64, lines: Vec<Line>) -> Result<(), String> {
+    pub(crate) fn apply(&mut self, version: u64, lines: Vec<ActionLine>) -> Result<(), String> {
         let next = self.version.map_or(0, |v| v + 1);
         if version != next {
             return Err(format!("version {version} is out of order, expected {next}"));
@@ -195,12 +195,13 @@ impl TableSnapshot {
         if self.protocol.is_none() || self.meta_data.is_none() {
             return Err("the first version lacks protocol or metaData".into());
         }
-        self.removed.retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > latest.saturating_sub(TOMBSTONE_MS));
+        self.removed
+            .retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > latest.saturating_sub(TOMBSTONE_RETENTION_MS));
         self.version = Some(version);
         Ok(())
     }
 
-    pub(crate) fn apply_line(&mut self, line: Line) -> Result<(), String> {
+    pub(crate) fn apply_line(&mut self, line: ActionLine) -> Result<(), String> {
         if let Some(protocol) = line.protocol {
             if protocol.min_reader_version > Protocol::READER_VERSION {
                 return Err(format!("another tool set unsupported reader version {}", protocol.min_reader_version));
@@ -244,10 +245,10 @@ impl TableSnapshot {
             else {
                 continue;
             };
-            let part = BlockFile {
+            let block_file = BlockFile {
                 key: layout::table_file(&self.dir, &add.path),
                 size: add.size.max(0) as u64,
-                rows: add.stats.as_deref().and_then(rows_of).unwrap_or(0),
+                rows: add.stats.as_deref().and_then(parse_row_count).unwrap_or(0),
                 kind: file.kind,
             };
             let block = blocks.entry((file.resolution.clone(), file.block.clone())).or_insert_with(|| Block {
@@ -256,7 +257,7 @@ impl TableSnapshot {
                 tags,
                 files: Vec::new(),
             });
-            block.files.push(part);
+            block.files.push(block_file);
         }
         self.blocks = blocks.into_values().map(Arc::new).collect();
         self.blocks.sort_by_key(|block| block.tags.range.start);
@@ -265,10 +266,10 @@ impl TableSnapshot {
 
 /// Whether a commit deletes no samples and adds only samples flushed by the committing shard. Actions with
 /// `dataChange: false` (compactions) neither add nor delete samples.
-pub(super) fn is_flush(lines: &[Line]) -> bool {
+pub(super) fn is_flush(lines: &[ActionLine]) -> bool {
     let flushed = |add: &Add| {
         let origin = add.tags.as_ref().and_then(BlockTags::from_map).and_then(|tags| tags.epoch.zip(tags.shard));
-        let app = origin.map(|(epoch, shard)| layout::app_of(epoch, shard));
+        let app = origin.map(|(epoch, shard)| layout::flush_app_id(epoch, shard));
         lines.iter().filter_map(|line| line.txn.as_ref()).any(|txn| Some(&txn.app_id) == app.as_ref())
     };
     lines.iter().all(|line| {

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
-use super::actions::Line;
-use super::base::Base;
+use super::actions::ActionLine;
+use super::base::ReplayBase;
 use super::checkpoint;
 use super::horizon::{Horizon, Horizons};
 use super::log;
@@ -25,19 +25,19 @@ use crate::store::layout::{self, LogFile, TableDir};
 use crate::store::metrics::Metrics;
 
 /// Maximum number of log entries fetched concurrently.
-const FETCHES: usize = 16;
+const MAX_CONCURRENT_FETCHES: usize = 16;
 
 /// The tables of a bucket, loaded on demand.
 pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
-    slots: Mutex<HashMap<TableDir, Arc<Slot>>>,
+    cache: Mutex<HashMap<TableDir, Arc<CachedTable>>>,
     horizons: Horizons,
 }
 
 /// A table's cached snapshot, and the lock that serialises its refreshes.
 #[derive(Default)]
-struct Slot {
+struct CachedTable {
     current: arc_swap::ArcSwapOption<TableSnapshot>,
     refresh: tokio::sync::Mutex<()>,
 }
@@ -45,7 +45,7 @@ struct Slot {
 impl Tables {
     /// Creates an empty cache without accessing `bucket`.
     pub fn new(bucket: Bucket, metrics: Metrics) -> Self {
-        Self { bucket: bucket.timely(), metrics, slots: Mutex::default(), horizons: Horizons::default() }
+        Self { bucket: bucket.fail_fast(), metrics, cache: Mutex::default(), horizons: Horizons::default() }
     }
 
     pub fn horizons(&self) -> &Horizons {
@@ -63,7 +63,7 @@ impl Tables {
             let lines = log::parse(&layout::log_entry(dir, next), &pending(next)?).ok()?;
             horizon = Some(Horizon::next(horizon, next, &lines));
         }
-        horizon.inspect(|horizon| self.horizons.note(dir.tenant(), *horizon))
+        horizon.inspect(|horizon| self.horizons.record(dir.tenant(), *horizon))
     }
 
     pub fn bucket(&self) -> &Bucket {
@@ -78,20 +78,20 @@ impl Tables {
         version: Option<u64>,
         pending: impl Fn(u64) -> Option<Bytes> + Send + Sync,
     ) -> Result<Arc<TableSnapshot>, Error> {
-        let slot = self.slot(dir);
+        let cached = self.cached(dir);
         let Some(version) = version else {
-            return Ok(slot.current.load_full().unwrap_or_else(|| Arc::new(TableSnapshot::empty(dir))));
+            return Ok(cached.current.load_full().unwrap_or_else(|| Arc::new(TableSnapshot::empty(dir))));
         };
-        let current = || slot.current.load_full().filter(|snapshot| snapshot.version() >= Some(version));
+        let current = || cached.current.load_full().filter(|snapshot| snapshot.version() >= Some(version));
         if let Some(snapshot) = current() {
             return Ok(snapshot);
         }
-        let _only_one = slot.refresh.lock().await;
+        let _guard = cached.refresh.lock().await;
         if let Some(snapshot) = current() {
             return Ok(snapshot);
         }
-        let snapshot = match slot.current.load_full() {
-            Some(known) if known.version() >= version.checked_sub(checkpoint::EVERY) => {
+        let snapshot = match cached.current.load_full() {
+            Some(known) if known.version() >= version.checked_sub(checkpoint::VERSION_INTERVAL) => {
                 self.advance((*known).clone(), version, &pending).await?
             }
             // Queries of recent samples do not refresh the table, so the cached snapshot may be far behind. Starting
@@ -100,9 +100,9 @@ impl Tables {
         };
         let snapshot = Arc::new(snapshot);
         if let Some(horizon) = Horizon::of(&snapshot) {
-            self.horizons.note(dir.tenant(), horizon);
+            self.horizons.record(dir.tenant(), horizon);
         }
-        slot.current.store(Some(snapshot.clone()));
+        cached.current.store(Some(snapshot.clone()));
         Ok(snapshot)
     }
 
@@ -113,8 +113,8 @@ impl Tables {
     }
 
     /// Returns the table at exactly `version`, ignoring pending commits. Does not cache the result.
-    pub async fn exactly(&self, dir: &TableDir, version: u64) -> Result<Arc<TableSnapshot>, Error> {
-        if let Some(snapshot) = self.slot(dir).current.load_full().filter(|s| s.version() == Some(version)) {
+    pub async fn at_exact(&self, dir: &TableDir, version: u64) -> Result<Arc<TableSnapshot>, Error> {
+        if let Some(snapshot) = self.cached(dir).current.load_full().filter(|s| s.version() == Some(version)) {
             return Ok(snapshot);
         }
         Ok(Arc::new(self.read(dir, version, &|_| None).await?))
@@ -133,8 +133,8 @@ impl Tables {
         Ok(tables)
     }
 
-    fn slot(&self, dir: &TableDir) -> Arc<Slot> {
-        self.slots.lock().entry(dir.clone()).or_default().clone()
+    fn cached(&self, dir: &TableDir) -> Arc<CachedTable> {
+        self.cache.lock().entry(dir.clone()).or_default().clone()
     }
 
     /// Loads the table at version `to` without using the cached snapshot.
@@ -147,8 +147,8 @@ impl Tables {
         // Skip checkpoints of pending versions: another tool may have written an entry and a checkpoint with that
         // number.
         let is_copied = |version| version <= to && pending(version).is_none();
-        let base = Base::find(&self.bucket, dir, is_copied).await?;
-        match (self.advance(base.snapshot, to, pending).await, base.spare) {
+        let base = ReplayBase::find(&self.bucket, dir, is_copied).await?;
+        match (self.advance(base.snapshot, to, pending).await, base.fallback) {
             (Err(Error::NoVersion { .. }), Some(spare)) => {
                 tracing::warn!(table = %dir, "entries of the table's log are missing, using another tool's checkpoint");
                 self.advance(spare, to, pending).await
@@ -169,7 +169,7 @@ impl Tables {
             let dir = &dir;
             async move { self.lines(dir, version, pending(version)).await.map(|lines| (version, lines)) }
         };
-        let mut versions = stream::iter(first..=to).map(read).buffered(FETCHES);
+        let mut versions = stream::iter(first..=to).map(read).buffered(MAX_CONCURRENT_FETCHES);
         while let Some((version, lines)) = versions.try_next().await? {
             snapshot.apply(version, lines).map_err(|e| Error::corrupt(layout::log_entry(&dir, version), e))?;
         }
@@ -178,7 +178,7 @@ impl Tables {
         Ok(snapshot)
     }
 
-    async fn lines(&self, dir: &TableDir, version: u64, pending: Option<Bytes>) -> Result<Vec<Line>, Error> {
+    async fn lines(&self, dir: &TableDir, version: u64, pending: Option<Bytes>) -> Result<Vec<ActionLine>, Error> {
         if let Some(bytes) = pending {
             return log::parse(&layout::log_entry(dir, version), &bytes);
         }

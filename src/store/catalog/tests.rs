@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::error::{HasKind, Kind};
 use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
-use crate::store::faulty::{Fault, Faulty, Op};
-use crate::store::layout::{self, DataFile, Spelling, TableDir};
+use crate::store::faulty::{Fault, FaultyStore, Op};
+use crate::store::layout::{self, DataFile, DirEncoding, TableDir};
 use crate::store::metrics::Metrics;
 use crate::store::{Bucket, Error};
 
@@ -19,7 +19,7 @@ const HOUR: i64 = 3_600_000;
 const START: i64 = 1_700_006_400_000;
 
 fn dir() -> TableDir {
-    TableDir::new(&TenantId::new("team-1").unwrap(), Spelling::At)
+    TableDir::new(&TenantId::new("team-1").unwrap(), DirEncoding::At)
 }
 
 fn schema() -> TableSchema {
@@ -86,27 +86,31 @@ fn lines_are_pinned() {
 }
 
 #[tokio::test]
-async fn a_version_is_written_once_whatever_the_bucket_answers() {
+async fn a_version_is_written_once_despite_bucket_faults() {
     let (ours, other) = (content(0), content(1));
-    let faults = [Fault::LostAnswer, Fault::Before, Fault::FalseConflict, Fault::IgnoreCondition, Fault::Unknown];
+    let faults =
+        [Fault::LostResponse, Fault::Reject, Fault::FalseConflict, Fault::IgnoreCondition, Fault::NotImplemented];
     for fault in [Fault::None].into_iter().chain(faults) {
         let memory = Arc::new(InMemory::new());
-        let bucket = Faulty::over(memory.clone(), move |op, _| if op == Op::Create { fault } else { Fault::None });
+        let bucket = FaultyStore::over(memory.clone(), move |op, _| if op == Op::Create { fault } else { Fault::None });
         let first = write_version(&bucket, &Metrics::default(), &dir(), 0, &ours).await;
-        let landed = bucket.get_if_exists(&layout::log_entry(&dir(), 0)).await.unwrap();
+        let stored = bucket.get_if_exists(&layout::log_entry(&dir(), 0)).await.unwrap();
         match fault {
-            Fault::None | Fault::IgnoreCondition | Fault::Unknown | Fault::AnsweredBefore(_) => {
-                assert_eq!(first.unwrap(), Written::Now);
+            Fault::None | Fault::IgnoreCondition | Fault::NotImplemented | Fault::DelayedWrite(_) => {
+                assert_eq!(first.unwrap(), VersionWrite::Created);
             }
-            Fault::LostAnswer => assert_eq!(first.unwrap(), Written::Before),
-            Fault::Before | Fault::Denied | Fault::FalseConflict => {
+            Fault::LostResponse => assert_eq!(first.unwrap(), VersionWrite::AlreadyPresent),
+            Fault::Reject | Fault::Denied | Fault::FalseConflict => {
                 assert_eq!(first.unwrap_err().kind(), Kind::Unavailable);
-                assert_eq!(landed, None);
+                assert_eq!(stored, None);
                 continue;
             }
         }
-        assert_eq!(landed, Some(ours.clone()), "{fault:?}");
-        assert_eq!(write_version(&bucket, &Metrics::default(), &dir(), 0, &ours).await.unwrap(), Written::Before);
+        assert_eq!(stored, Some(ours.clone()), "{fault:?}");
+        assert_eq!(
+            write_version(&bucket, &Metrics::default(), &dir(), 0, &ours).await.unwrap(),
+            VersionWrite::AlreadyPresent
+        );
         let conflict = write_version(&bucket, &Metrics::default(), &dir(), 0, &other).await.unwrap_err();
         assert_eq!(conflict.kind(), Kind::Corrupt);
         assert_eq!(bucket.get(&layout::log_entry(&dir(), 0)).await.unwrap(), ours, "not overwritten, {fault:?}");
@@ -133,7 +137,7 @@ async fn snapshots_group_files_into_blocks_and_find_them_by_time() {
 }
 
 #[tokio::test]
-async fn flushes_leave_the_past_as_it_is_and_other_commits_do_not() {
+async fn history_version_ignores_flushes_and_compactions() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..3).await;
     let tables = Tables::new(bucket.clone(), Metrics::default());
@@ -142,26 +146,26 @@ async fn flushes_leave_the_past_as_it_is_and_other_commits_do_not() {
         async move { tables.at(&tenant, Some(version), |_| None).await.unwrap().history() }
     };
     assert_eq!(history(2).await, None);
-    let gone: Vec<_> = files_of_flush(0)
+    let removed: Vec<_> = files_of_flush(0)
         .iter()
         .map(|add| RemoveFile { file: add.file.clone(), size: add.size, data_change: true })
         .collect();
-    let write = |version, app, adds: Vec<AddFile>, gone: Vec<RemoveFile>| {
-        let (bucket, lines) = (&bucket, actions::commit_lines(app, version, START + 20 * HOUR, &adds, &gone));
+    let write = |version, app, adds: Vec<AddFile>, removed: Vec<RemoveFile>| {
+        let (bucket, lines) = (&bucket, actions::commit_lines(app, version, START + 20 * HOUR, &adds, &removed));
         async move { write_version(bucket, &Metrics::default(), &dir(), version, &lines).await.unwrap() }
     };
     write(3, "shard-1-3", files_of_flush(3), vec![]).await;
     assert_eq!(history(3).await, None);
-    write(4, "compactor", vec![], gone).await;
+    write(4, "compactor", vec![], removed).await;
     assert_eq!(history(4).await, Some(4));
     let rewritten = RemoveFile { file: files_of_flush(1)[0].file.clone(), size: 1, data_change: false };
     write(5, "compactor", files_of_flush(5), vec![rewritten]).await;
     assert_eq!(history(5).await, Some(4), "a compaction changes no data");
     write(6, "importer", files_of_flush(6), vec![]).await;
     assert_eq!(history(6).await, Some(6), "the files were not committed by their shard");
-    let mut several = files_of_flush(7);
-    several[1].tags.shard = None;
-    write(7, "shard-1-3", several, vec![]).await;
+    let mut multi_shard = files_of_flush(7);
+    multi_shard[1].tags.shard = None;
+    write(7, "shard-1-3", multi_shard, vec![]).await;
     assert_eq!(history(7).await, Some(7));
     checkpoint::write(&bucket, &tables.latest(&dir()).await.unwrap()).await.unwrap();
     let read = Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap();
@@ -184,20 +188,20 @@ async fn refreshes_read_each_version_once_and_pending_ones_not_at_all() {
     assert_eq!(tables.at(&dir(), Some(1), |_| None).await.unwrap().version(), Some(4), "never goes back");
     let missing = tables.at(&dir(), Some(9), |_| None).await.unwrap_err();
     assert!(matches!(missing, Error::NoVersion { version: 5, .. }), "{missing}");
-    assert_eq!(tables.exactly(&dir(), 1).await.unwrap().version(), Some(1));
+    assert_eq!(tables.at_exact(&dir(), 1).await.unwrap().version(), Some(1));
     assert_eq!(Tables::new(bucket, metrics).latest(&dir()).await.unwrap().version(), Some(2));
 }
 
 #[tokio::test]
-async fn checkpoints_hold_the_same_table_and_save_reading() {
+async fn checkpoints_restore_the_table_without_log_replay() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..6).await;
     // Version 6 removes the files of flush 0.
-    let gone: Vec<_> = files_of_flush(0)
+    let removed: Vec<_> = files_of_flush(0)
         .iter()
         .map(|add| RemoveFile { file: add.file.clone(), size: add.size, data_change: false })
         .collect();
-    let lines = actions::commit_lines("compactor", 1, START + 20 * HOUR, &[], &gone);
+    let lines = actions::commit_lines("compactor", 1, START + 20 * HOUR, &[], &removed);
     write_version(&bucket, &Metrics::default(), &dir(), 6, &lines).await.unwrap();
     let replayed = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
     checkpoint::write(&bucket, &replayed).await.unwrap();
@@ -210,24 +214,24 @@ async fn checkpoints_hold_the_same_table_and_save_reading() {
     assert_eq!(read.blocks(), replayed.blocks());
     assert_eq!(read.transactions(), replayed.transactions());
     assert_eq!((read.table_id(), read.schema_version()), (replayed.table_id(), 1));
-    assert_eq!(read.removed_at(&gone[0].file.relative()), Some(START + 20 * HOUR));
-    assert!(!read.has_file(&gone[0].file.relative()) && read.has_file(&files_of_flush(5)[1].file.relative()));
+    assert_eq!(read.removed_at(&removed[0].file.relative()), Some(START + 20 * HOUR));
+    assert!(!read.has_file(&removed[0].file.relative()) && read.has_file(&files_of_flush(5)[1].file.relative()));
     assert_eq!(tables.latest(&dir()).await.unwrap().version(), Some(7));
     assert_eq!(metrics.versions_read.get(), 1);
 }
 
 #[tokio::test]
-async fn a_damaged_checkpoint_costs_time_and_nothing_else() {
+async fn table_loads_despite_a_corrupt_checkpoint() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..3).await;
     let snapshot = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
     checkpoint::write(&bucket, &snapshot).await.unwrap();
     let key = layout::checkpoint(&dir(), 2);
-    let whole = bucket.get(&key).await.unwrap();
-    for at in (0..whole.len()).step_by(97) {
-        let mut damaged = whole.to_vec();
+    let intact = bucket.get(&key).await.unwrap();
+    for at in (0..intact.len()).step_by(97) {
+        let mut damaged = intact.to_vec();
         damaged[at] ^= 0x55;
-        damaged.truncate(whole.len() - at % 3);
+        damaged.truncate(intact.len() - at % 3);
         bucket.put(&key, damaged.into()).await.unwrap();
         // Parquet may not detect flipped bits inside a value; the table must still load at the right version.
         let read = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
@@ -238,29 +242,31 @@ async fn a_damaged_checkpoint_costs_time_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn tombstones_are_forgotten_after_their_time() {
+async fn tombstones_expire() {
     let mut snapshot = TableSnapshot::empty(&dir());
-    let gone = RemoveFile { file: files_of_flush(0)[0].file.clone(), size: 1, data_change: false };
+    let removed = RemoveFile { file: files_of_flush(0)[0].file.clone(), size: 1, data_change: false };
     let lines = |bytes: Bytes| actions::parse_lines(&bytes).unwrap();
     snapshot.apply(0, lines(content(0))).unwrap();
-    snapshot.apply(1, lines(actions::commit_lines("c", 1, START, &[], std::slice::from_ref(&gone)))).unwrap();
-    assert_eq!(snapshot.removed_at(&gone.file.relative()), Some(START));
-    snapshot.apply(2, lines(actions::commit_lines("c", 2, START + snapshot::TOMBSTONE_MS, &[], &[]))).unwrap();
-    assert_eq!(snapshot.removed_at(&gone.file.relative()), None);
+    snapshot.apply(1, lines(actions::commit_lines("c", 1, START, &[], std::slice::from_ref(&removed)))).unwrap();
+    assert_eq!(snapshot.removed_at(&removed.file.relative()), Some(START));
+    snapshot
+        .apply(2, lines(actions::commit_lines("c", 2, START + snapshot::TOMBSTONE_RETENTION_MS, &[], &[])))
+        .unwrap();
+    assert_eq!(snapshot.removed_at(&removed.file.relative()), None);
     assert!(snapshot.apply(4, Vec::new()).unwrap_err().contains("expected 3"));
 }
 
 proptest! {
     #[test]
-    fn log_entries_survive_any_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..400), cut in 0usize..2000, at in 0usize..2000) {
+    fn arbitrary_log_entries_do_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..400), cut in 0usize..2000, at in 0usize..2000) {
         let mut snapshot = TableSnapshot::empty(&dir());
         if let Ok(lines) = actions::parse_lines(&bytes) {
             let _ = snapshot.apply(0, lines);
         }
         // Also try a valid entry that is truncated and ends in random bytes.
-        let whole = content(0);
+        let intact = content(0);
         bytes.truncate(20);
-        let mut damaged = whole[..cut.min(whole.len())].to_vec();
+        let mut damaged = intact[..cut.min(intact.len())].to_vec();
         damaged.splice(at.min(damaged.len()).., bytes);
         if let Ok(lines) = actions::parse_lines(&damaged) {
             let _ = snapshot.apply(0, lines);

@@ -5,9 +5,9 @@
 //!
 //! *Not here:* aggregations that select series (`ranking`).
 
-use super::apart::Apart;
+use super::apart::UnpackedHistogram;
 use super::evaluator::Evaluator;
-use super::notes::{self, Doing};
+use super::notes::{self, HistogramOperation};
 use super::running::{self, Sum};
 use super::value::{Sample, Samples, Series};
 use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
@@ -36,7 +36,7 @@ pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [Series]) -> Vec<(La
 }
 
 /// The samples of a group at one step.
-struct Members<'s> {
+struct GroupSamples<'s> {
     floats: Vec<f64>,
     /// Histograms with their metric names.
     histograms: Vec<(&'s str, &'s Histogram)>,
@@ -44,7 +44,7 @@ struct Members<'s> {
     floats_before: Vec<usize>,
 }
 
-impl Members<'_> {
+impl GroupSamples<'_> {
     /// Whether the group mixes floats and histograms. Samples after the first incompatible bucket layout are ignored.
     fn mixed(&self) -> bool {
         let Some((_, first)) = self.histograms.first() else { return false };
@@ -55,7 +55,7 @@ impl Members<'_> {
 
 /// The context in which native histograms are summed.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum Summed {
+pub(super) enum SumContext {
     /// A group of an aggregation.
     Group,
     /// A group that also contains floats, and so yields no result.
@@ -94,7 +94,7 @@ impl Evaluator<'_> {
     }
 
     fn aggregate_step(&mut self, op: AggregateOp, span: Span, members: &[&Series], t: i64) -> Option<Sample> {
-        let mut present = Members { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
+        let mut present = GroupSamples { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
         for s in members {
             match s.samples.get(&t) {
                 Some(Sample::Float(v)) => present.floats.push(*v),
@@ -115,7 +115,7 @@ impl Evaluator<'_> {
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
                 // Series order matters: histograms after a float are not added, and incompatible buckets end the sum.
-                let of = if present.mixed() { Summed::MixedGroup } else { Summed::Group };
+                let of = if present.mixed() { SumContext::MixedGroup } else { SumContext::Group };
                 let behind_floats = present.floats_before[0] > 0;
                 let sum = (!behind_floats)
                     .then(|| self.sum_of_histograms(histograms, op == AggregateOp::Avg, of, span))
@@ -139,14 +139,14 @@ impl Evaluator<'_> {
         &mut self,
         histograms: &[(&str, &Histogram)],
         average: bool,
-        of: Summed,
+        of: SumContext,
         span: Span,
     ) -> Option<Sample> {
         let (_, first) = histograms.first()?;
         let has = |hint| histograms.iter().any(|(_, h)| h.reset_hint == hint);
         let clash = has(crate::model::ResetHint::Reset) && has(crate::model::ResetHint::NotReset);
-        let (mut sum, mut reconciled) = (Apart::of(first), false);
-        let mut moving: Option<Apart> = None;
+        let (mut sum, mut reconciled) = (UnpackedHistogram::of(first), false);
+        let mut moving: Option<UnpackedHistogram> = None;
         for (i, (metric, h)) in histograms.iter().enumerate().skip(1) {
             let count = (i + 1) as f64;
             let added = match &mut moving {
@@ -167,8 +167,8 @@ impl Evaluator<'_> {
                 Some(mean) => add_to_mean(mean, h, count),
             };
             let Ok(noticed) = added else {
-                if reconciled && of != Summed::Window {
-                    self.notes.info(span, notes::bounds_reconciled(Doing::Aggregation));
+                if reconciled && of != SumContext::Window {
+                    self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
                 }
                 self.notes.warning(span, notes::exponential_and_custom(metric));
                 return None;
@@ -176,31 +176,31 @@ impl Evaluator<'_> {
             reconciled |= noticed.bounds_reconciled;
         }
         if reconciled {
-            self.notes.info(span, notes::bounds_reconciled(Doing::Aggregation));
+            self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
         }
-        if clash && of != Summed::MixedGroup {
-            self.notes.warning(span, notes::conflicting_resets(Doing::Aggregation));
+        if clash && of != SumContext::MixedGroup {
+            self.notes.warning(span, notes::conflicting_resets(HistogramOperation::Aggregation));
         }
         if let Some(mean) = moving {
-            return Some(Sample::Histogram(mean.whole().into()));
+            return Some(Sample::Histogram(mean.to_histogram().into()));
         }
         if average {
             sum.scale(|v| v / histograms.len() as f64);
         }
-        Some(Sample::Histogram(sum.whole().into()))
+        Some(Sample::Histogram(sum.to_histogram().into()))
     }
 }
 
 /// Updates a running mean with its `count`-th histogram.
 fn add_to_mean(
-    mean: &mut Apart,
+    mean: &mut UnpackedHistogram,
     h: &Histogram,
     count: f64,
-) -> Result<super::apart::Noticed, super::apart::Incompatible> {
+) -> Result<super::apart::Mismatches, super::apart::Incompatible> {
     mean.scale(|v| v * ((count - 1.0) / count));
-    let mut part = Apart::of(h);
+    let mut part = UnpackedHistogram::of(h);
     part.scale(|v| v / count);
-    mean.add(&part.whole(), 1.0)
+    mean.add(&part.to_histogram(), 1.0)
 }
 
 /// Aggregates a non-empty list of floats.
@@ -215,7 +215,7 @@ fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
         AggregateOp::Max => extreme(|v, best| v > best),
         AggregateOp::Stdvar => variance(values),
         AggregateOp::Stddev => variance(values).sqrt(),
-        _ => values[1..].iter().fold(Sum { value: values[0], lost: 0.0 }, |sum, v| sum.add(*v)).total(),
+        _ => values[1..].iter().fold(Sum { value: values[0], compensation: 0.0 }, |sum, v| sum.add(*v)).total(),
     }
 }
 

@@ -13,10 +13,10 @@ use crate::model::buckets::exponential_bound;
 use crate::model::{Histogram, ResetHint, Span};
 
 /// Counts by bucket index.
-type Cells = BTreeMap<i32, Sum>;
+type BucketCounts = BTreeMap<i32, Sum>;
 
 #[derive(Debug, Clone)]
-pub(super) struct Apart {
+pub(super) struct UnpackedHistogram {
     pub hint: ResetHint,
     schema: i32,
     bounds: Vec<f64>,
@@ -24,13 +24,13 @@ pub(super) struct Apart {
     zero: Sum,
     count: Sum,
     sum: Sum,
-    positive: Cells,
-    negative: Cells,
+    positive: BucketCounts,
+    negative: BucketCounts,
 }
 
 /// Mismatches found while combining two histograms.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Noticed {
+pub(super) struct Mismatches {
     /// One reset hint is `Reset` and the other `NotReset`.
     pub hints_clash: bool,
     /// The custom bounds differed and were reduced to the common ones.
@@ -41,7 +41,7 @@ pub(super) struct Noticed {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Incompatible;
 
-impl Apart {
+impl UnpackedHistogram {
     pub fn of(h: &Histogram) -> Self {
         Self {
             hint: h.reset_hint,
@@ -57,7 +57,7 @@ impl Apart {
     }
 
     /// Packs the buckets into a histogram, omitting empty ones.
-    pub fn whole(&self) -> Histogram {
+    pub fn to_histogram(&self) -> Histogram {
         let (positive_spans, positive) = spans(&self.positive);
         let (negative_spans, negative) = spans(&self.negative);
         Histogram {
@@ -81,13 +81,13 @@ impl Apart {
     }
 
     /// Adds `other`, multiplied by `sign`.
-    pub fn add(&mut self, other: &Histogram, sign: f64) -> Result<Noticed, Incompatible> {
+    pub fn add(&mut self, other: &Histogram, sign: f64) -> Result<Mismatches, Incompatible> {
         let mut other = Self::of(other);
         if self.is_custom() != other.is_custom() {
             return Err(Incompatible);
         }
-        let noticed =
-            Noticed { hints_clash: self.meet_hint(other.hint), bounds_reconciled: self.bounds != other.bounds };
+        let mismatches =
+            Mismatches { hints_clash: self.merge_hint(other.hint), bounds_reconciled: self.bounds != other.bounds };
         if self.is_custom() {
             let both: Vec<f64> = self.bounds.iter().copied().filter(|b| other.bounds.contains(b)).collect();
             self.narrow(&both);
@@ -102,19 +102,20 @@ impl Apart {
             self.coarsen(schema);
             other.coarsen(schema);
         }
-        let put =
-            |cell: &mut Sum, from: Sum| *cell = merged(*cell, Sum { value: sign * from.value, lost: sign * from.lost });
+        let put = |cell: &mut Sum, from: Sum| {
+            *cell = merged(*cell, Sum { value: sign * from.value, compensation: sign * from.compensation })
+        };
         put(&mut self.zero, other.zero);
         put(&mut self.count, other.count);
         put(&mut self.sum, other.sum);
         for (into, from) in [(&mut self.positive, other.positive), (&mut self.negative, other.negative)] {
             from.into_iter().for_each(|(i, cell)| put(into.entry(i).or_default(), cell));
         }
-        Ok(noticed)
+        Ok(mismatches)
     }
 
     /// Merges `other` into this reset hint. Returns `true` if the two conflict.
-    fn meet_hint(&mut self, other: ResetHint) -> bool {
+    fn merge_hint(&mut self, other: ResetHint) -> bool {
         use ResetHint as R;
         let (hint, clash) = match (self.hint, other) {
             (a, b) if a == b => (a, false),
@@ -128,7 +129,7 @@ impl Apart {
 
     /// Applies `f` to every count and to the sum.
     pub fn scale(&mut self, f: impl Fn(f64) -> f64) {
-        let apply = |cell: &mut Sum| *cell = Sum { value: f(cell.value), lost: f(cell.lost) };
+        let apply = |cell: &mut Sum| *cell = Sum { value: f(cell.value), compensation: f(cell.compensation) };
         [&mut self.zero, &mut self.count, &mut self.sum].into_iter().for_each(apply);
         self.positive.values_mut().chain(self.negative.values_mut()).for_each(apply);
     }
@@ -207,7 +208,7 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
     if h.count < before.count || h.is_custom() != before.is_custom() {
         return true;
     }
-    let (mut now, mut then) = (Apart::of(h), Apart::of(before));
+    let (mut now, mut then) = (UnpackedHistogram::of(h), UnpackedHistogram::of(before));
     if now.is_custom() {
         let both: Vec<f64> = now.bounds.iter().copied().filter(|b| then.bounds.contains(b)).collect();
         now.narrow(&both);
@@ -226,26 +227,26 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
 }
 
 /// Whether any bucket has decreased, or a populated bucket has disappeared.
-fn shrank(now: &Cells, then: &Cells) -> bool {
+fn shrank(now: &BucketCounts, then: &BucketCounts) -> bool {
     then.iter().any(|(i, cell)| now.get(i).map_or(cell.total() != 0.0, |now| now.total() < cell.total()))
 }
 
 /// Returns the total, preserving the sign of a zero that was never added to.
 fn total(sum: &Sum) -> f64 {
-    if sum.lost == 0.0 { sum.value } else { sum.total() }
+    if sum.compensation == 0.0 { sum.value } else { sum.total() }
 }
 
 fn exact(value: f64) -> Sum {
-    Sum { value, lost: 0.0 }
+    Sum { value, compensation: 0.0 }
 }
 
 fn merged(into: Sum, from: Sum) -> Sum {
     let sum = into.add(from.value);
-    Sum { lost: sum.lost + from.lost, ..sum }
+    Sum { compensation: sum.compensation + from.compensation, ..sum }
 }
 
-fn cells(spans: &[Span], counts: &[f64]) -> Cells {
-    let (mut out, mut i, mut counts) = (Cells::new(), 0, counts.iter());
+fn cells(spans: &[Span], counts: &[f64]) -> BucketCounts {
+    let (mut out, mut i, mut counts) = (BucketCounts::new(), 0, counts.iter());
     for span in spans {
         i += span.offset;
         for count in counts.by_ref().take(span.length as usize) {
@@ -256,7 +257,7 @@ fn cells(spans: &[Span], counts: &[f64]) -> Cells {
     out
 }
 
-fn spans(cells: &Cells) -> (Vec<Span>, Vec<f64>) {
+fn spans(cells: &BucketCounts) -> (Vec<Span>, Vec<f64>) {
     let (mut spans, mut counts, mut next) = (Vec::<Span>::new(), Vec::new(), 0);
     for (i, cell) in cells.iter().filter(|(_, cell)| cell.total() != 0.0) {
         match spans.last_mut() {
@@ -285,11 +286,11 @@ mod tests {
     }
 
     #[test]
-    fn meets_at_the_wider_zero_bucket_before_the_coarser_schema() {
+    fn widens_the_zero_bucket_before_reducing_the_schema() {
         // At schema 0 the bucket containing 1.2 would extend to 2.
-        let mut sum = Apart::of(&of(1, 0.0, &[1.0, 2.0, 4.0]));
+        let mut sum = UnpackedHistogram::of(&of(1, 0.0, &[1.0, 2.0, 4.0]));
         sum.add(&of(0, 1.2, &[]), 1.0).unwrap();
-        let whole = sum.whole();
+        let whole = sum.to_histogram();
         assert_eq!((whole.schema, whole.zero_threshold, whole.zero_count), (0, exponential_bound(1, 1), 1.0));
     }
 

@@ -27,7 +27,7 @@ impl Evaluator<'_> {
         if call.args.iter().any(|arg| ast.value_type(*arg) == ValueType::Matrix) {
             return Ok(Value::Vector(self.range_call(call, grid)?));
         }
-        if let Some(number) = self.of_query(function, grid) {
+        if let Some(number) = self.query_function(function, grid) {
             return Ok(Value::Scalar(number));
         }
         let series = match function {
@@ -50,7 +50,7 @@ impl Evaluator<'_> {
             F::HistogramQuantile | F::HistogramQuantiles => self.histogram_quantiles(call, grid)?,
             F::HistogramFraction => self.histogram_fraction(call, grid)?,
             F::HistogramCount | F::HistogramSum | F::HistogramAvg | F::HistogramStddev | F::HistogramStdvar => {
-                self.of_histograms(call, grid)?
+                self.histogram_function(call, grid)?
             }
             _ if call.args.is_empty() => match float_math::function(function) {
                 Some(f) => {
@@ -59,13 +59,13 @@ impl Evaluator<'_> {
                 }
                 None => return Err(Error::query(format!("BUG: unknown function {}", call.function.name))),
             },
-            _ => self.of_floats(call, grid)?,
+            _ => self.float_function(call, grid)?,
         };
         Ok(Value::Vector(series))
     }
 
     /// Evaluates functions that depend only on the step or the query's time range.
-    fn of_query(&self, function: FunctionName, grid: StepGrid) -> Option<BTreeMap<i64, f64>> {
+    fn query_function(&self, function: FunctionName, grid: StepGrid) -> Option<BTreeMap<i64, f64>> {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let range = self.query.end - self.query.start;
         let same = |v: f64| Some(grid.iter().map(|t| (t, v)).collect());
@@ -87,7 +87,7 @@ impl Evaluator<'_> {
     }
 
     /// Maps each sample of a vector through `f` and drops the metric name.
-    pub(super) fn each(
+    pub(super) fn map_samples(
         &self,
         input: &[Series],
         grid: StepGrid,
@@ -106,7 +106,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    fn of_floats(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn float_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let input = self.vector(call.args[0], grid)?;
         let mut params = Vec::new();
         for id in &call.args[1..] {
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
         }
         let function = call.function.id;
         let param = |i: usize, t: i64| params.get(i).and_then(|p| p.get(&t)).copied();
-        self.each(&input, grid, |t, sample| {
+        self.map_samples(&input, grid, |t, sample| {
             let Sample::Float(v) = sample else { return None };
             let (first, second) = (param(0, t), param(1, t));
             match function {
@@ -128,7 +128,7 @@ impl Evaluator<'_> {
     }
 
     /// Maps each native histogram to a number. Immediate name removal keeps the type and unit labels here.
-    fn of_histograms(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn histogram_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let f: fn(&Histogram) -> f64 = match call.function.id {
             FunctionName::HistogramCount => |h| h.count,
             FunctionName::HistogramSum => |h| h.sum,
@@ -165,7 +165,7 @@ impl Evaluator<'_> {
             return self.stored_timestamps(vs, is_start, grid);
         }
         let input = self.vector(call.args[0], grid)?;
-        self.each(&input, grid, |t, _| (!is_start).then_some(t as f64 / 1000.0))
+        self.map_samples(&input, grid, |t, _| (!is_start).then_some(t as f64 / 1000.0))
     }
 
     fn stored_timestamps(&self, vs: &VectorSelector, is_start: bool, grid: StepGrid) -> Result<Vec<Series>, Error> {
@@ -176,7 +176,7 @@ impl Evaluator<'_> {
         for t in grid.iter() {
             let mut out = Vec::new();
             for (from, (labels, points)) in data::select(self.data, &vs.matchers).into_iter().enumerate() {
-                let seen = self.seen_at(&vs.shift, t);
+                let seen = self.selector_time(&vs.shift, t);
                 let Some(point) = data::newest(&points, seen, self.options.lookback) else { continue };
                 let mut dropped = false;
                 let labels = self.drop_name(labels, &mut dropped);

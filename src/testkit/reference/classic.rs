@@ -80,7 +80,7 @@ impl Evaluator<'_> {
     fn quantiles_of(&mut self, of: &Histograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
         for (labels, h) in &of.native {
-            let (v, note) = native::quantile(q, h, self.noted_metric(labels));
+            let (v, note) = native::quantile(q, h, self.annotation_metric(labels));
             note.into_iter().for_each(|text| self.notes.info(span, text));
             out.push((labels.clone(), v));
         }
@@ -88,7 +88,7 @@ impl Evaluator<'_> {
             let (v, forced) = classic_quantile(q, buckets.clone());
             if let Some((bounds, max_diff)) = forced {
                 let found = ForcedMonotonicity { steps: (t, t), buckets: bounds, max_diff, samples: 1 };
-                let text = notes::forced_monotonicity(self.noted_metric(labels));
+                let text = notes::forced_monotonicity(self.annotation_metric(labels));
                 self.notes.forced_monotonicity(span, text, found);
             }
             out.push((labels.clone(), v));
@@ -106,7 +106,7 @@ impl Evaluator<'_> {
             let histograms = self.histograms(value::at(&input, t), span);
             let mut found = Vec::new();
             for (labels, h) in histograms.native {
-                let (v, note) = native::fraction(lower, upper, &h, self.noted_metric(&labels));
+                let (v, note) = native::fraction(lower, upper, &h, self.annotation_metric(&labels));
                 note.into_iter().for_each(|text| self.notes.info(span, text));
                 found.push((labels, v));
             }
@@ -125,7 +125,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the metric name for annotations; empty unless name removal is delayed.
-    fn noted_metric<'l>(&self, labels: &'l Labels) -> &'l str {
+    fn annotation_metric<'l>(&self, labels: &'l Labels) -> &'l str {
         if self.options.delayed_name_removal { labels.metric() } else { "" }
     }
 
@@ -141,7 +141,7 @@ impl Evaluator<'_> {
             };
             let le = labels.get("le");
             let Ok(upper) = le.parse::<f64>() else {
-                self.notes.warning(span, notes::bad_bucket_label(le, self.noted_metric(&labels)));
+                self.notes.warning(span, notes::bad_bucket_label(le, self.annotation_metric(&labels)));
                 continue;
             };
             let bucket = Bucket { upper, count };
@@ -154,7 +154,7 @@ impl Evaluator<'_> {
         let both: Vec<Labels> =
             out.native.iter().map(|(l, _)| l).filter(|l| out.classic.iter().any(|(c, _)| c == *l)).cloned().collect();
         for labels in both {
-            self.notes.warning(span, notes::classic_and_native(self.noted_metric(&labels)));
+            self.notes.warning(span, notes::classic_and_native(self.annotation_metric(&labels)));
             out.native.retain(|(l, _)| *l != labels);
             out.classic.retain(|(l, _)| *l != labels);
         }
@@ -185,12 +185,12 @@ fn nearly_equal(a: f64, b: f64) -> bool {
 }
 
 /// The lowest and highest corrected bound, and the largest correction.
-type Forced = ((f64, f64), f64);
+type MonotonicityFix = ((f64, f64), f64);
 
 /// Raises each count to at least its predecessor. Rounding differences are not reported.
-fn force_monotonicity(buckets: &mut [Bucket]) -> Option<Forced> {
+fn force_monotonicity(buckets: &mut [Bucket]) -> Option<MonotonicityFix> {
     let mut before = buckets[0].count;
-    let mut forced: Option<Forced> = None;
+    let mut forced: Option<MonotonicityFix> = None;
     for b in &mut buckets[1..] {
         if b.count == before {
             continue;
@@ -198,8 +198,8 @@ fn force_monotonicity(buckets: &mut [Bucket]) -> Option<Forced> {
         if nearly_equal(before, b.count) {
             b.count = before;
         } else if b.count < before {
-            let ((lowest, _), most) = forced.unwrap_or(((b.upper, b.upper), 0.0));
-            forced = Some(((lowest, b.upper), most.max(before - b.count)));
+            let ((lowest, _), max_diff) = forced.unwrap_or(((b.upper, b.upper), 0.0));
+            forced = Some(((lowest, b.upper), max_diff.max(before - b.count)));
             b.count = before;
         } else {
             before = b.count;
@@ -208,7 +208,7 @@ fn force_monotonicity(buckets: &mut [Bucket]) -> Option<Forced> {
     forced
 }
 
-fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<Forced>) {
+fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<MonotonicityFix>) {
     if q.is_nan() {
         return (f64::NAN, None);
     }

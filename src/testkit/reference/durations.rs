@@ -41,11 +41,11 @@ pub(super) fn fold(ast: &mut Ast, grid: StepGrid) -> Result<(), Error> {
 fn milliseconds(ast: &Ast, grid: StepGrid, id: ExprId, may_be_negative: bool) -> Result<i64, Error> {
     let seconds = seconds(ast, grid, id)?;
     if seconds <= 0.0 && !may_be_negative {
-        return Err(mistake(ast, id, "duration must be greater than 0"));
+        return Err(duration_error(ast, id, "duration must be greater than 0"));
     }
     // Prometheus stores durations as 64-bit nanoseconds and truncates them to milliseconds.
     if seconds.is_nan() || seconds.abs() * 1e9 > i64::MAX as f64 {
-        return Err(mistake(ast, id, "duration is out of range"));
+        return Err(duration_error(ast, id, "duration is out of range"));
     }
     Ok((seconds * 1e9).round() as i64 / 1_000_000)
 }
@@ -55,7 +55,7 @@ fn seconds(ast: &Ast, grid: StepGrid, id: ExprId) -> Result<f64, Error> {
     let duration = match ast.expr(id) {
         Expr::Number { value, .. } => return Ok(*value),
         Expr::Duration(duration) => duration,
-        _ => return Err(mistake(ast, id, "unexpected duration expression")),
+        _ => return Err(duration_error(ast, id, "unexpected duration expression")),
     };
     let operand = |id: Option<ExprId>| id.map_or(Ok(0.0), |id| seconds(ast, grid, id));
     let (a, b) = (operand(duration.lhs)?, operand(duration.rhs)?);
@@ -64,9 +64,9 @@ fn seconds(ast: &Ast, grid: StepGrid, id: ExprId) -> Result<f64, Error> {
         DurationOp::Add => a + b,
         DurationOp::Sub => a - b,
         DurationOp::Mul => a * b,
-        DurationOp::Div if b == 0.0 => return Err(mistake(ast, id, "division by zero")),
+        DurationOp::Div if b == 0.0 => return Err(duration_error(ast, id, "division by zero")),
         DurationOp::Div => a / b,
-        DurationOp::Mod if b == 0.0 => return Err(mistake(ast, id, "modulo by zero")),
+        DurationOp::Mod if b == 0.0 => return Err(duration_error(ast, id, "modulo by zero")),
         DurationOp::Mod => a % b,
         DurationOp::Pow => a.powf(b),
         DurationOp::Min => a.min(b),
@@ -77,7 +77,7 @@ fn seconds(ast: &Ast, grid: StepGrid, id: ExprId) -> Result<f64, Error> {
     })
 }
 
-fn mistake(ast: &Ast, id: ExprId, message: &str) -> Error {
+fn duration_error(ast: &Ast, id: ExprId, message: &str) -> Error {
     let span = ast.span(id);
     let message = format!("{}:{}: {message}", span.start, span.end);
     Error::Duration(ParseError { span, position: LineCol::of(&ast.text, span.start), message })

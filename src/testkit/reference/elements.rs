@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::apart::Apart;
+use super::apart::UnpackedHistogram;
 use super::evaluator::Evaluator;
 use super::native;
-use super::notes::{self, Doing};
+use super::notes::{self, HistogramOperation};
 use super::trim::trimmed;
 use super::value::{self, Sample, Series};
 use crate::model::{Histogram, ResetHint};
@@ -53,16 +53,16 @@ pub(super) fn changes_metric(op: BinaryOp) -> bool {
 
 /// The result of applying an operator to a pair of samples.
 #[derive(Debug, Clone)]
-pub(super) enum Outcome {
+pub(super) enum PairResult {
     /// The computed sample, or the left operand of a true comparison.
     Sample(Sample),
     /// The comparison is false.
     Filtered,
     /// The operator does not support these operands.
-    Impossible,
+    Unsupported,
 }
 
-impl Outcome {
+impl PairResult {
     fn of_comparison(holds: bool, left: &Sample) -> Self {
         if holds { Self::Sample(left.clone()) } else { Self::Filtered }
     }
@@ -74,7 +74,7 @@ impl Outcome {
     /// Returns the output sample, if any; 1 or 0 with the `bool` modifier.
     pub fn sample(self, return_bool: bool) -> Option<Sample> {
         match (self, return_bool) {
-            (Self::Impossible, _) | (Self::Filtered, false) => None,
+            (Self::Unsupported, _) | (Self::Filtered, false) => None,
             (Self::Sample(sample), false) => Some(sample),
             (Self::Sample(_), true) => Some(Sample::Float(1.0)),
             (Self::Filtered, true) => Some(Sample::Float(0.0)),
@@ -84,50 +84,57 @@ impl Outcome {
 
 impl Evaluator<'_> {
     /// Applies an operator to two samples.
-    pub fn pair(&mut self, op: BinaryOp, span: Span, lhs: &Sample, rhs: &Sample) -> Outcome {
+    pub fn pair(&mut self, op: BinaryOp, span: Span, lhs: &Sample, rhs: &Sample) -> PairResult {
         use BinaryOp as B;
         use Sample::{Float as F, Histogram as H};
         let trims = matches!(op, B::TrimUpper | B::TrimLower);
         match (lhs, rhs) {
-            (F(a), F(b)) if op.is_comparison() => Outcome::of_comparison(holds(op, *a, *b), lhs),
-            (F(a), F(b)) if !trims => Outcome::Sample(F(float_operator(op, *a, *b))),
-            (F(a), H(b)) if op == B::Mul => Outcome::of_histogram(Apart::of(&scaled(b, *a)).whole()),
-            (H(a), F(b)) if op == B::Mul => Outcome::of_histogram(Apart::of(&scaled(a, *b)).whole()),
-            (H(a), F(b)) if op == B::Div => Outcome::of_histogram(Apart::of(&divided(a, *b)).whole()),
-            (H(a), F(b)) if trims => Outcome::of_histogram(trimmed(a, *b, op == B::TrimUpper)),
-            (H(a), H(b)) if op == B::Eq => Outcome::of_comparison(native::equal(a, b), lhs),
-            (H(a), H(b)) if op == B::Ne => Outcome::of_comparison(!native::equal(a, b), lhs),
+            (F(a), F(b)) if op.is_comparison() => PairResult::of_comparison(holds(op, *a, *b), lhs),
+            (F(a), F(b)) if !trims => PairResult::Sample(F(float_operator(op, *a, *b))),
+            (F(a), H(b)) if op == B::Mul => {
+                PairResult::of_histogram(UnpackedHistogram::of(&scaled(b, *a)).to_histogram())
+            }
+            (H(a), F(b)) if op == B::Mul => {
+                PairResult::of_histogram(UnpackedHistogram::of(&scaled(a, *b)).to_histogram())
+            }
+            (H(a), F(b)) if op == B::Div => {
+                PairResult::of_histogram(UnpackedHistogram::of(&divided(a, *b)).to_histogram())
+            }
+            (H(a), F(b)) if trims => PairResult::of_histogram(trimmed(a, *b, op == B::TrimUpper)),
+            (H(a), H(b)) if op == B::Eq => PairResult::of_comparison(native::equal(a, b), lhs),
+            (H(a), H(b)) if op == B::Ne => PairResult::of_comparison(!native::equal(a, b), lhs),
             (H(a), H(b)) if op == B::Add => self.combined(op, span, a, b),
             (H(a), H(b)) if op == B::Sub => self.combined(op, span, a, b),
             _ => {
                 let word = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
-                let what = format!("{} {op} {}", word(lhs), word(rhs));
-                let text = format!("incompatible sample types encountered for binary operator \"{op}\": {what}");
+                let operands = format!("{} {op} {}", word(lhs), word(rhs));
+                let text = format!("incompatible sample types encountered for binary operator \"{op}\": {operands}");
                 self.notes.info(span, text);
-                Outcome::Impossible
+                PairResult::Unsupported
             }
         }
     }
 
     /// Adds or subtracts two histograms and records annotations. A difference is a gauge.
-    fn combined(&mut self, op: BinaryOp, span: Span, a: &Histogram, b: &Histogram) -> Outcome {
-        let mut combined = Apart::of(a);
-        let Ok(noticed) = combined.add(b, if op == BinaryOp::Add { 1.0 } else { -1.0 }) else {
+    fn combined(&mut self, op: BinaryOp, span: Span, a: &Histogram, b: &Histogram) -> PairResult {
+        let mut combined = UnpackedHistogram::of(a);
+        let Ok(mismatches) = combined.add(b, if op == BinaryOp::Add { 1.0 } else { -1.0 }) else {
             let text = format!("incompatible bucket layout encountered for binary operator {op}");
             self.notes.warning(span, text);
-            return Outcome::Impossible;
+            return PairResult::Unsupported;
         };
-        let doing = if op == BinaryOp::Add { Doing::Addition } else { Doing::Subtraction };
-        if noticed.hints_clash {
-            self.notes.warning(span, notes::conflicting_resets(doing));
+        let operation =
+            if op == BinaryOp::Add { HistogramOperation::Addition } else { HistogramOperation::Subtraction };
+        if mismatches.hints_clash {
+            self.notes.warning(span, notes::conflicting_resets(operation));
         }
-        if noticed.bounds_reconciled {
-            self.notes.info(span, notes::bounds_reconciled(doing));
+        if mismatches.bounds_reconciled {
+            self.notes.info(span, notes::bounds_reconciled(operation));
         }
         if op == BinaryOp::Sub {
             combined.hint = ResetHint::Gauge;
         }
-        Outcome::of_histogram(combined.whole())
+        PairResult::of_histogram(combined.to_histogram())
     }
 
     /// Applies an operator to each sample of a vector and a scalar.

@@ -44,7 +44,7 @@ pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: 
             return;
         }
         Expr::Subquery(_) => Some(true),
-        Expr::Binary(b) if looks_at_buckets(b.op) => Some(true),
+        Expr::Binary(b) if reads_buckets(b.op) => Some(true),
         Expr::Call(call) => match call.function.id {
             F::HistogramCount | F::HistogramSum | F::HistogramAvg => Some(false),
             F::HistogramQuantile | F::HistogramQuantiles | F::HistogramFraction => Some(true),
@@ -77,7 +77,7 @@ fn is_pinned(ast: &Ast, id: ExprId) -> bool {
     }
 }
 
-fn looks_at_buckets(op: BinaryOp) -> bool {
+fn reads_buckets(op: BinaryOp) -> bool {
     matches!(op, BinaryOp::TrimUpper | BinaryOp::TrimLower | BinaryOp::Eq | BinaryOp::Ne)
 }
 
@@ -102,7 +102,7 @@ impl Evaluator<'_> {
                 if *negative { self.negate(value) } else { Ok(value) }
             }
             Expr::Vector(vs) => Ok(Value::Vector(self.instant_vector(vs, ast.span(id), grid)?)),
-            Expr::Matrix(_) | Expr::Subquery(_) => Ok(Value::Matrix(self.range_vector_answer(id, grid)?)),
+            Expr::Matrix(_) | Expr::Subquery(_) => Ok(Value::Matrix(self.range_vector_result(id, grid)?)),
             Expr::Binary(binary) => self.binary(binary, ast.span(id), grid),
             Expr::Aggregate(_) => Ok(Value::Vector(self.aggregate(id, grid)?)),
             Expr::Call(_) => self.call(id, grid),
@@ -189,7 +189,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the time that a selector reads at step `t`, after `@` and `offset`.
-    pub fn seen_at(&self, shift: &Shift, t: i64) -> i64 {
+    pub fn selector_time(&self, shift: &Shift, t: i64) -> i64 {
         let t = match shift.at {
             None => t,
             Some(At::Time(at)) => at,
@@ -207,7 +207,7 @@ impl Evaluator<'_> {
             }
             let mut samples = Samples::new();
             for t in grid.iter() {
-                let seen = self.seen_at(&vs.shift, t);
+                let seen = self.selector_time(&vs.shift, t);
                 let sample = if vs.smoothed {
                     self.smoothed_sample(labels.metric(), &points, seen, span)?
                 } else {
@@ -226,9 +226,9 @@ impl Evaluator<'_> {
     pub fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step };
         let last = grid.iter().last().unwrap_or(grid.end);
-        let outside = self.seen_at(&sub.shift, grid.start) - sub.range_ms;
+        let outside = self.selector_time(&sub.shift, grid.start) - sub.range_ms;
         let first = (outside.div_euclid(step) + 1) * step;
-        StepGrid { start: first, end: self.seen_at(&sub.shift, last), step }
+        StepGrid { start: first, end: self.selector_time(&sub.shift, last), step }
     }
 
     /// Evaluates a subquery. Reset hints are cleared, because steps may skip or repeat samples.
@@ -267,7 +267,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates a range vector as the result of an instant query.
-    fn range_vector_answer(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn range_vector_result(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let ast = self.ast;
         match ast.expr(id) {
             Expr::Subquery(sub) => self.vector(sub.expr, self.subquery_grid(sub, grid)),
@@ -289,7 +289,7 @@ impl Evaluator<'_> {
         source: RangeSource,
         t: i64,
     ) -> Result<Series, Error> {
-        let end = self.seen_at(&vs.shift, t);
+        let end = self.selector_time(&vs.shift, t);
         let mut window = Window::of(&source.points, end - ms.range_ms, end, self.reach(vs));
         if vs.anchored || vs.smoothed {
             if !window.histograms.is_empty() {

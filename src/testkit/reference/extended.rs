@@ -6,10 +6,10 @@
 //!
 //! *Not here:* plain windows (`rate`).
 
-use super::apart::{Apart, is_reset};
+use super::apart::{UnpackedHistogram, is_reset};
 use super::data::{FloatPoint, HistogramPoint, Point, Window};
 use super::evaluator::Evaluator;
-use super::notes::{self, Doing};
+use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
 use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
@@ -18,19 +18,19 @@ use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
 /// Interpolates linearly at `t`. A counter that decreased is assumed to have restarted from zero.
-fn on_line(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 {
+fn interpolate(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 {
     let from = if is_counter && b.v < a.v { 0.0 } else { a.v };
     from + (b.v - from) * (t - a.t) as f64 / (b.t - a.t) as f64
 }
 
 /// Scales all counts and the sum by `fraction`. Empty buckets remain, because nothing is merged.
-fn share_of(h: &Histogram, through: f64) -> Histogram {
-    let part = |counts: &[f64]| counts.iter().map(|v| v * through).collect();
+fn share_of(h: &Histogram, fraction: f64) -> Histogram {
+    let part = |counts: &[f64]| counts.iter().map(|v| v * fraction).collect();
     Histogram {
         integer: false,
-        zero_count: h.zero_count * through,
-        count: h.count * through,
-        sum: h.sum * through,
+        zero_count: h.zero_count * fraction,
+        count: h.count * fraction,
+        sum: h.sum * fraction,
         positive: part(&h.positive),
         negative: part(&h.negative),
         ..h.clone()
@@ -56,11 +56,11 @@ fn edge_values(
     is_counter: bool,
 ) -> (f64, f64) {
     let left = match smoothed && points[first].t < window.start {
-        true => on_line(&points[first], &points[first + 1], window.start, is_counter),
+        true => interpolate(&points[first], &points[first + 1], window.start, is_counter),
         false => points[first].v,
     };
     let right = match smoothed && last > 0 && points[last].t > window.end {
-        true => on_line(&points[last - 1], &points[last], window.end, is_counter),
+        true => interpolate(&points[last - 1], &points[last], window.end, is_counter),
         false => points[last].v,
     };
     (left, right)
@@ -123,17 +123,17 @@ impl Evaluator<'_> {
             self.notes.warning(call.span, notes::not_a_counter(call.metric));
         }
         let left = match call.smoothed && points[first].t < window.start {
-            true => self.histogram_on_line(call, &points[first], &points[first + 1], window.start, is_counter)?,
+            true => self.interpolate_histogram(call, &points[first], &points[first + 1], window.start, is_counter)?,
             false => (*points[first].h).clone(),
         };
         let right = match call.smoothed && last > 0 && points[last].t > window.end {
-            true => self.histogram_on_line(call, &points[last - 1], &points[last], window.end, is_counter)?,
+            true => self.interpolate_histogram(call, &points[last - 1], &points[last], window.end, is_counter)?,
             false => (*points[last].h).clone(),
         };
         if !is_counter && [&left, &right].iter().any(|h| !is_gauge(h)) {
             self.notes.warning(call.span, notes::not_a_gauge(call.metric));
         }
-        let mut increase = Apart::of(&right);
+        let mut increase = UnpackedHistogram::of(&right);
         self.subtract_histogram(call, &mut increase, &left)?;
         if is_counter {
             self.add_lost(call, &mut increase, (first, last), &left, &right)?;
@@ -142,14 +142,14 @@ impl Evaluator<'_> {
             increase.scale(|v| v / (call.range as f64 / 1000.0));
         }
         increase.hint = ResetHint::Gauge;
-        Some(Sample::Histogram(increase.whole().into()))
+        Some(Sample::Histogram(increase.to_histogram().into()))
     }
 
     /// Adds back the counts lost to resets between the edges.
     fn add_lost(
         &mut self,
         call: &WindowCall<'_>,
-        increase: &mut Apart,
+        increase: &mut UnpackedHistogram,
         (first, last): (usize, usize),
         left: &Histogram,
         right: &Histogram,
@@ -165,23 +165,23 @@ impl Evaluator<'_> {
             return Some(());
         }
         // The right edge replaces the last sample.
-        let mut lost: Option<Apart> = None;
+        let mut lost: Option<UnpackedHistogram> = None;
         for h in points[next..last].iter().map(|p| &*p.h).chain([right]) {
             if is_reset(h, before) {
                 match &mut lost {
-                    None => lost = Some(Apart::of(before)),
+                    None => lost = Some(UnpackedHistogram::of(before)),
                     Some(lost) => self.add_histogram(call, lost, before)?,
                 }
             }
             before = h;
         }
         match lost {
-            Some(lost) => self.add_histogram(call, increase, &lost.whole()),
+            Some(lost) => self.add_histogram(call, increase, &lost.to_histogram()),
             None => Some(()),
         }
     }
 
-    fn histogram_on_line(
+    fn interpolate_histogram(
         &mut self,
         call: &WindowCall<'_>,
         a: &HistogramPoint,
@@ -209,14 +209,16 @@ impl Evaluator<'_> {
             self.notes.warning(span, notes::exponential_and_custom(metric));
             return None;
         }
-        let through = (t - a.t) as f64 / (b.t - a.t) as f64;
+        let fraction = (t - a.t) as f64 / (b.t - a.t) as f64;
         if is_counter && is_reset(&b.h, &a.h) {
-            return Some(share_of(&b.h, through));
+            return Some(share_of(&b.h, fraction));
         }
-        let mut out = Apart::of(&b.h);
-        for (sign, doing) in [(-1.0, Doing::Subtraction), (1.0, Doing::Addition)] {
+        let mut out = UnpackedHistogram::of(&b.h);
+        for (sign, operation) in [(-1.0, HistogramOperation::Subtraction), (1.0, HistogramOperation::Addition)] {
             match out.add(&a.h, sign) {
-                Ok(noticed) if noticed.bounds_reconciled => self.notes.info(span, notes::bounds_reconciled(doing)),
+                Ok(mismatches) if mismatches.bounds_reconciled => {
+                    self.notes.info(span, notes::bounds_reconciled(operation))
+                }
                 Ok(_) => {}
                 Err(_) => {
                     self.notes.warning(span, notes::exponential_and_custom(metric));
@@ -224,10 +226,10 @@ impl Evaluator<'_> {
                 }
             }
             if sign < 0.0 {
-                out.scale(|v| v * through);
+                out.scale(|v| v * fraction);
             }
         }
-        Some(out.whole())
+        Some(out.to_histogram())
     }
 
     /// Evaluates a smoothed instant vector selector at `t`.
@@ -261,7 +263,7 @@ impl Evaluator<'_> {
         let after = around.floats.iter().find(|p| p.t >= t);
         Ok(match (before, after) {
             (Some(a), _) if a.t == t => Some(Sample::Float(a.v)),
-            (Some(a), Some(b)) => Some(Sample::Float(on_line(a, b, t, false))),
+            (Some(a), Some(b)) => Some(Sample::Float(interpolate(a, b, t, false))),
             (Some(a), None) => Some(Sample::Float(a.v)),
             (None, _) => None,
         })

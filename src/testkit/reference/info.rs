@@ -47,7 +47,7 @@ impl Evaluator<'_> {
             let mut out = Vec::new();
             let infos = match elements.is_empty() || known.is_empty() {
                 true => Vec::new(),
-                false => self.info_samples(&wanted, &known, self.seen_at(&shift, t))?,
+                false => self.info_samples(&wanted, &known, self.selector_time(&shift, t))?,
             };
             for element in elements {
                 if is_info(&names, &element.labels) {
@@ -109,8 +109,8 @@ fn wanted(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Er
 
 /// Whether a series is itself a selected info metric, which passes through unchanged. Needs a positive name matcher.
 fn is_info(names: &[Matcher], labels: &Labels) -> bool {
-    let tells = names.iter().any(|m| !m.op.is_negative());
-    tells && names.iter().all(|m| m.matches(labels.metric()))
+    let has_positive = names.iter().any(|m| !m.op.is_negative());
+    has_positive && names.iter().all(|m| m.matches(labels.metric()))
 }
 
 /// Adds the labels of the target's info series. Returns `None` if the selector requires one and none exists.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::elements::{Outcome, changes_metric};
+use super::elements::{PairResult, changes_metric};
 use super::evaluator::Evaluator;
 use super::value::{self, Element, Sample, Series, is_metadata};
 use crate::model::labels::{Quoted, is_legacy_label_name};
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (l, r) = if swapped { (one, many) } else { (many, one) };
         let outcome = self.pair(binary.op, span, &l.sample, &r.sample);
-        if matches!(outcome, Outcome::Impossible) {
+        if matches!(outcome, PairResult::Unsupported) {
             return Ok(None);
         }
         let mut dropped = many.dropped;

@@ -72,18 +72,18 @@ impl Reference {
         let mut evaluator = Evaluator { ast: &ast, data, options: self.options, query: grid, without_buckets, notes };
         let value = evaluator.eval(ast.root, grid)?;
         let value = match times {
-            Times::Instant(t) => instant_answer(value, t)?,
-            Times::Range(_) => QueryValue::Matrix(range_answer(value)?),
+            Times::Instant(t) => instant_result(value, t)?,
+            Times::Range(_) => QueryValue::Matrix(range_result(value)?),
         };
         Ok(QueryResult { value, annotations: evaluator.notes, stats: QueryStats::default() })
     }
 }
 
-fn instant_answer(value: Value, t: i64) -> Result<QueryValue, Error> {
+fn instant_result(value: Value, t: i64) -> Result<QueryValue, Error> {
     Ok(match value {
         Value::Scalar(steps) => QueryValue::Scalar(t, steps.get(&t).copied().unwrap_or(f64::NAN)),
         Value::Text(bytes) => QueryValue::String(t, bytes),
-        Value::Matrix(series) => QueryValue::Matrix(range_answer(Value::Matrix(series))?),
+        Value::Matrix(series) => QueryValue::Matrix(range_result(Value::Matrix(series))?),
         Value::Vector(series) => {
             let mut out: Vec<InstantSample> = Vec::new();
             for (labels, samples) in series.into_iter().map(final_labels) {
@@ -100,7 +100,7 @@ fn instant_answer(value: Value, t: i64) -> Result<QueryValue, Error> {
 
 /// Returns the series in label order. Series that became equal through name removal are merged, provided that they
 /// never have a sample at the same time.
-fn range_answer(value: Value) -> Result<Vec<RangeSeries>, Error> {
+fn range_result(value: Value) -> Result<Vec<RangeSeries>, Error> {
     let series = match value {
         Value::Scalar(steps) => {
             let samples = steps.into_iter().map(|(t, v)| (t, Sample::Float(v))).collect();

@@ -24,14 +24,14 @@ pub(super) fn equal(a: &Histogram, b: &Histogram) -> bool {
         && same(a.zero_threshold, b.zero_threshold)
         && same(a.zero_count, b.zero_count)
         && all(&a.custom_values, &b.custom_values)
-        && places(&a.positive_spans) == places(&b.positive_spans)
-        && places(&a.negative_spans) == places(&b.negative_spans)
+        && bucket_indexes(&a.positive_spans) == bucket_indexes(&b.positive_spans)
+        && bucket_indexes(&a.negative_spans) == bucket_indexes(&b.negative_spans)
         && all(&a.positive, &b.positive)
         && all(&a.negative, &b.negative)
 }
 
 /// Returns the bucket indexes that the spans cover.
-fn places(spans: &[Span]) -> Vec<i32> {
+fn bucket_indexes(spans: &[Span]) -> Vec<i32> {
     let mut next = 0;
     let of_span = |span: &Span| {
         let first = next + span.offset;
@@ -156,9 +156,9 @@ pub(super) fn fraction(lower: f64, upper: f64, h: &Histogram, metric: &str) -> (
     }
     let all = one_sided(h);
     let in_buckets: f64 = all.iter().fold(0.0, |n, b| n + b.count);
-    let most = if h.sum.is_nan() { in_buckets } else { h.count };
+    let max_rank = if h.sum.is_nan() { in_buckets } else { h.count };
     let note = (h.sum.is_nan() && in_buckets < h.count).then(|| notes::fraction_without_nan(metric));
-    let rank = |v: f64| rank_of(v, &all, h.is_custom()).unwrap_or(most).min(most);
+    let rank = |v: f64| rank_of(v, &all, h.is_custom()).unwrap_or(max_rank).min(max_rank);
     ((rank(upper) - rank(lower)) / h.count, note)
 }
 

@@ -93,14 +93,14 @@ pub(super) const SORT_IN_RANGE_QUERY: &str =
 
 /// The operation that combined two mismatched native histograms.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Doing {
+pub(super) enum HistogramOperation {
     Addition,
     Subtraction,
     Aggregation,
 }
 
-impl Doing {
-    fn word(self) -> &'static str {
+impl HistogramOperation {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Addition => "addition",
             Self::Subtraction => "subtraction",
@@ -109,10 +109,10 @@ impl Doing {
     }
 }
 
-pub(super) fn bounds_reconciled(doing: Doing) -> String {
-    format!("mismatched custom buckets were reconciled during {}", doing.word())
+pub(super) fn bounds_reconciled(operation: HistogramOperation) -> String {
+    format!("mismatched custom buckets were reconciled during {}", operation.as_str())
 }
 
-pub(super) fn conflicting_resets(doing: Doing) -> String {
-    format!("conflicting counter resets during histogram {}", doing.word())
+pub(super) fn conflicting_resets(operation: HistogramOperation) -> String {
+    format!("conflicting counter resets during histogram {}", operation.as_str())
 }

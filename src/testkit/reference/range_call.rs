@@ -62,7 +62,7 @@ impl Evaluator<'_> {
         for source in &argument.sources {
             let mut samples = Samples::new();
             for t in grid.iter() {
-                let end = self.seen_at(&argument.shift, t);
+                let end = self.selector_time(&argument.shift, t);
                 let window = Window::of(&source.points, end - argument.range, end, argument.reach);
                 if window.is_empty() {
                     continue;

@@ -41,14 +41,14 @@ impl Evaluator<'_> {
         if !self.check_param(aggregate.op, &params, param_span)? {
             return Ok(Vec::new());
         }
-        let most = input.len();
+        let max_k = input.len();
         let mut steps = Vec::new();
         for (t, param) in params {
             let mut out = Vec::new();
             for (labels, _) in groups(aggregate, &input) {
                 let mut members = value::at(&input, t);
                 members.retain(|e| group_labels(aggregate, &e.labels) == labels);
-                out.extend(self.choose(aggregate.op, members, param, most, span));
+                out.extend(self.choose(aggregate.op, members, param, max_k, span));
             }
             steps.push((t, out));
         }
@@ -88,8 +88,8 @@ impl Evaluator<'_> {
     }
 
     /// Selects the members of a group at one step.
-    fn choose(&mut self, op: AggregateOp, members: Vec<Element>, param: f64, most: usize, span: Span) -> Vec<Element> {
-        let k = (param as i64).clamp(0, most as i64) as usize;
+    fn choose(&mut self, op: AggregateOp, members: Vec<Element>, param: f64, max_k: usize, span: Span) -> Vec<Element> {
+        let k = (param as i64).clamp(0, max_k as i64) as usize;
         match op {
             AggregateOp::Limitk => members.into_iter().take(k).collect(),
             AggregateOp::LimitRatio => {
@@ -202,33 +202,33 @@ impl Heap {
     fn offer(&mut self, v: f64, element: Element, k: usize) {
         if self.elements.len() < k {
             self.elements.push((v, element));
-            self.rise(self.elements.len() - 1);
+            self.sift_up(self.elements.len() - 1);
             return;
         }
         let worst = self.elements[0].0;
         let beats = if self.best_is_greatest { worst < v } else { worst > v };
         if beats || (worst.is_nan() && !v.is_nan()) {
             self.elements[0] = (v, element);
-            self.sink(0);
+            self.sift_down(0);
         }
     }
 
-    fn rise(&mut self, at: usize) {
+    fn sift_up(&mut self, at: usize) {
         let parent = at.saturating_sub(1) / 2;
         if at != parent && self.is_worse(self.elements[at].0, self.elements[parent].0) {
             self.elements.swap(at, parent);
-            self.rise(parent);
+            self.sift_up(parent);
         }
     }
 
-    fn sink(&mut self, at: usize) {
+    fn sift_down(&mut self, at: usize) {
         let value = |i: usize| self.elements.get(i).map(|e| e.0);
         let (Some(own), Some(left)) = (value(at), value(2 * at + 1)) else { return };
         let right_is_worse = value(2 * at + 2).is_some_and(|right| self.is_worse(right, left));
         let child = 2 * at + 1 + usize::from(right_is_worse);
         if self.is_worse(self.elements[child].0, own) {
             self.elements.swap(at, child);
-            self.sink(child);
+            self.sift_down(child);
         }
     }
 
@@ -263,6 +263,6 @@ fn is_in_ratio(ratio: f64, labels: &Labels) -> bool {
         }
         bytes.extend(part.as_bytes());
     }
-    let place = xxh64(&bytes, 0) as f64 / u64::MAX as f64;
-    if ratio >= 0.0 { place < ratio } else { place >= 1.0 + ratio }
+    let position = xxh64(&bytes, 0) as f64 / u64::MAX as f64;
+    if ratio >= 0.0 { position < ratio } else { position >= 1.0 + ratio }
 }

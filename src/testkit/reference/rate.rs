@@ -5,11 +5,11 @@
 //!
 //! *Not here:* `anchored` and `smoothed` (`extended`).
 
-use super::apart::{Apart, is_reset};
+use super::apart::{UnpackedHistogram, is_reset};
 use super::data::{FloatPoint, HistogramPoint, Point, Window};
 use super::evaluator::Evaluator;
 use super::native;
-use super::notes::{self, Doing};
+use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
 use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
@@ -17,7 +17,7 @@ use crate::promql::signature::FunctionName;
 
 /// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time counts
 /// only if that sample's start is known, which means the samples are deltas; otherwise it denotes an unknown start.
-fn start_says_reset((start_before, t_before): (i64, i64), (start, t): (i64, i64)) -> bool {
+fn start_indicates_reset((start_before, t_before): (i64, i64), (start, t): (i64, i64)) -> bool {
     if start == 0 || start >= t || start < t_before {
         return false;
     }
@@ -31,15 +31,15 @@ fn start_overlaps((start_before, t_before): (i64, i64), start: i64) -> bool {
 }
 
 fn float_resets(a: &FloatPoint, b: &FloatPoint) -> bool {
-    b.v < a.v || start_says_reset((a.start, a.t), (b.start, b.t))
+    b.v < a.v || start_indicates_reset((a.start, a.t), (b.start, b.t))
 }
 
 fn histogram_resets(a: &HistogramPoint, b: &HistogramPoint) -> bool {
-    start_says_reset((a.start, a.t), (b.start, b.t)) || is_reset(&b.h, &a.h)
+    start_indicates_reset((a.start, a.t), (b.start, b.t)) || is_reset(&b.h, &a.h)
 }
 
 /// The first and last timestamp of a window's samples, and their number.
-struct Taken {
+struct SampleTimes {
     first: i64,
     last: i64,
     count: usize,
@@ -69,37 +69,37 @@ impl Evaluator<'_> {
                 increase += pair[0].v;
             }
         }
-        let taken = Taken { first: first.t, last: last.t, count: points.len() };
+        let times = SampleTimes { first: first.t, last: last.t, count: points.len() };
         if is_counter && starts_inside(window, first.start, first.t) {
             // The counter was zero at its start timestamp.
-            return Some(Sample::Float((increase + first.v) * factor_from_start(call, &taken, first.start)));
+            return Some(Sample::Float((increase + first.v) * factor_from_start(call, &times, first.start)));
         }
         let zero = (is_counter && increase > 0.0 && first.v >= 0.0).then(|| first.v / increase);
-        Some(Sample::Float(increase * factor(call, &taken, zero)?))
+        Some(Sample::Float(increase * factor(call, &times, zero)?))
     }
 
     fn histogram_rate(&mut self, call: &WindowCall<'_>, window: &Window) -> Option<Sample> {
         let points = &window.histograms;
         let (first, last) = (points.first()?, points.last()?);
         let is_counter = call.function != FunctionName::Delta;
-        let taken = Taken { first: first.t, last: last.t, count: points.len() };
+        let times = SampleTimes { first: first.t, last: last.t, count: points.len() };
         let from_start = is_counter && starts_inside(window, first.start, first.t);
         let mut increase = match points.len() {
-            1 if from_start => Apart::of(&Histogram { schema: first.h.schema, ..empty_like(&first.h) }),
+            1 if from_start => UnpackedHistogram::of(&Histogram { schema: first.h.schema, ..empty_like(&first.h) }),
             1 => return None,
             _ => self.histogram_increase(call, points, is_counter)?,
         };
         let factor = if from_start {
             self.add_histogram(call, &mut increase, &first.h)?;
             increase.hint = if points.len() == 1 { first.h.reset_hint } else { increase.hint };
-            factor_from_start(call, &taken, first.start)
+            factor_from_start(call, &times, first.start)
         } else {
-            let count = increase.whole().count;
+            let count = increase.to_histogram().count;
             let zero = (is_counter && count > 0.0 && first.h.count >= 0.0).then(|| first.h.count / count);
-            factor(call, &taken, zero)?
+            factor(call, &times, zero)?
         };
         increase.scale(|v| v * factor);
-        Some(Sample::Histogram(increase.whole().into()))
+        Some(Sample::Histogram(increase.to_histogram().into()))
     }
 
     /// The increase between first and last of at least two histograms.
@@ -108,7 +108,7 @@ impl Evaluator<'_> {
         call: &WindowCall<'_>,
         points: &[HistogramPoint],
         is_counter: bool,
-    ) -> Option<Apart> {
+    ) -> Option<UnpackedHistogram> {
         let (first, last) = (&points[0], &points[points.len() - 1]);
         let gauge = |p: &HistogramPoint| p.h.reset_hint == ResetHint::Gauge;
         if is_counter && points.iter().any(gauge) {
@@ -129,9 +129,9 @@ impl Evaluator<'_> {
         }
         let mut schema = last.h.schema.min(base.schema);
         if is_counter {
-            schema = middle.iter().fold(schema, |least, p| least.min(p.h.schema));
+            schema = middle.iter().fold(schema, |min, p| min.min(p.h.schema));
         }
-        let mut increase = Apart::of(&last.h);
+        let mut increase = UnpackedHistogram::of(&last.h);
         increase.coarsen(schema);
         self.subtract_histogram(call, &mut increase, &base)?;
         if is_counter {
@@ -153,24 +153,36 @@ impl Evaluator<'_> {
     }
 
     /// Adds a histogram and records annotations. Returns `None` if it is incompatible.
-    pub(super) fn add_histogram(&mut self, call: &WindowCall<'_>, to: &mut Apart, h: &Histogram) -> Option<()> {
-        self.put_histogram(call, to, h, 1.0, Doing::Addition)
+    pub(super) fn add_histogram(
+        &mut self,
+        call: &WindowCall<'_>,
+        to: &mut UnpackedHistogram,
+        h: &Histogram,
+    ) -> Option<()> {
+        self.put_histogram(call, to, h, 1.0, HistogramOperation::Addition)
     }
 
-    pub(super) fn subtract_histogram(&mut self, call: &WindowCall<'_>, from: &mut Apart, h: &Histogram) -> Option<()> {
-        self.put_histogram(call, from, h, -1.0, Doing::Subtraction)
+    pub(super) fn subtract_histogram(
+        &mut self,
+        call: &WindowCall<'_>,
+        from: &mut UnpackedHistogram,
+        h: &Histogram,
+    ) -> Option<()> {
+        self.put_histogram(call, from, h, -1.0, HistogramOperation::Subtraction)
     }
 
     fn put_histogram(
         &mut self,
         call: &WindowCall<'_>,
-        to: &mut Apart,
+        to: &mut UnpackedHistogram,
         h: &Histogram,
         sign: f64,
-        doing: Doing,
+        operation: HistogramOperation,
     ) -> Option<()> {
         match to.add(h, sign) {
-            Ok(noticed) if noticed.bounds_reconciled => self.notes.info(call.span, notes::bounds_reconciled(doing)),
+            Ok(mismatches) if mismatches.bounds_reconciled => {
+                self.notes.info(call.span, notes::bounds_reconciled(operation))
+            }
             Ok(_) => {}
             Err(_) => {
                 self.notes.warning(call.span, notes::exponential_and_custom(call.metric));
@@ -186,7 +198,7 @@ impl Evaluator<'_> {
         let [.., a, b] = points.as_slice() else { return None };
         let is_rate = call.function == FunctionName::Irate;
         let seconds = (b.t - a.t) as f64 / 1000.0;
-        let restarted = is_rate && start_says_reset((a.start, a.t), (b.start, b.t));
+        let restarted = is_rate && start_indicates_reset((a.start, a.t), (b.start, b.t));
         match (&a.sample, &b.sample) {
             (Sample::Float(x), Sample::Float(y)) => {
                 let from_zero = restarted || (is_rate && y < x);
@@ -201,7 +213,7 @@ impl Evaluator<'_> {
                 if !is_rate && gauges.contains(&false) {
                     self.notes.warning(call.span, notes::not_a_gauge(call.metric));
                 }
-                let mut increase = Apart::of(y);
+                let mut increase = UnpackedHistogram::of(y);
                 if !(restarted || (is_rate && is_reset(y, x))) {
                     self.subtract_histogram(call, &mut increase, x)?;
                 }
@@ -209,7 +221,7 @@ impl Evaluator<'_> {
                 if is_rate {
                     increase.scale(|v| v / seconds);
                 }
-                Some(Sample::Histogram(increase.whole().into()))
+                Some(Sample::Histogram(increase.to_histogram().into()))
             }
             _ => {
                 self.notes.warning(call.span, notes::floats_and_histograms(call.metric));
@@ -230,9 +242,9 @@ impl Evaluator<'_> {
         let differs = |a: &Point, b: &Point| match (&a.sample, &b.sample, call.function) {
             (Sample::Float(x), Sample::Float(y), FunctionName::Changes) => x != y && !(x.is_nan() && y.is_nan()),
             (Sample::Histogram(x), Sample::Histogram(y), FunctionName::Changes) => !native::equal(x, y),
-            (Sample::Float(x), Sample::Float(y), _) => y < x || start_says_reset((a.start, a.t), (b.start, b.t)),
+            (Sample::Float(x), Sample::Float(y), _) => y < x || start_indicates_reset((a.start, a.t), (b.start, b.t)),
             (Sample::Histogram(x), Sample::Histogram(y), _) => {
-                start_says_reset((a.start, a.t), (b.start, b.t)) || is_reset(y, x)
+                start_indicates_reset((a.start, a.t), (b.start, b.t)) || is_reset(y, x)
             }
             _ => true,
         };
@@ -254,33 +266,33 @@ fn starts_inside(window: &Window, start: i64, first: i64) -> bool {
 /// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation reaches a window
 /// edge if it is within 1.1 average sample intervals, and half an interval otherwise. It never passes the counter's
 /// zero point, which lies `zero` times the sampled duration before the first sample.
-fn factor(call: &WindowCall<'_>, taken: &Taken, zero: Option<f64>) -> Option<f64> {
-    if taken.count < 2 {
+fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero: Option<f64>) -> Option<f64> {
+    if times.count < 2 {
         return None;
     }
-    let sampled = (taken.last - taken.first) as f64 / 1000.0;
-    let average = sampled / (taken.count - 1) as f64;
+    let sampled = (times.last - times.first) as f64 / 1000.0;
+    let average = sampled / (times.count - 1) as f64;
     let threshold = average * 1.1;
     let reached = |gap: f64| if gap >= threshold { average / 2.0 } else { gap };
-    let mut to_start = reached((taken.first - call.window.start) as f64 / 1000.0);
+    let mut to_start = reached((times.first - call.window.start) as f64 / 1000.0);
     if let Some(zero) = zero {
         let to_zero = sampled * zero;
         if to_zero < to_start {
             to_start = to_zero;
         }
     }
-    let to_end = reached((call.window.end - taken.last) as f64 / 1000.0);
+    let to_end = reached((call.window.end - times.last) as f64 / 1000.0);
     Some(per_second(call, (sampled + to_start + to_end) / sampled))
 }
 
 /// Like `factor`, for a counter known to have started at zero inside the window.
-fn factor_from_start(call: &WindowCall<'_>, taken: &Taken, start: i64) -> f64 {
-    let between = (taken.last - taken.first) as f64 / 1000.0;
+fn factor_from_start(call: &WindowCall<'_>, times: &SampleTimes, start: i64) -> f64 {
+    let between = (times.last - times.first) as f64 / 1000.0;
     // A single sample gives no sample interval.
-    let average = if taken.count > 1 { between / (taken.count - 1) as f64 } else { 0.0 };
-    let gap = (call.window.end - taken.last) as f64 / 1000.0;
+    let average = if times.count > 1 { between / (times.count - 1) as f64 } else { 0.0 };
+    let gap = (call.window.end - times.last) as f64 / 1000.0;
     let to_end = if gap >= average * 1.1 { average / 2.0 } else { gap };
-    let sampled = (taken.last - start) as f64 / 1000.0;
+    let sampled = (times.last - start) as f64 / 1000.0;
     per_second(call, if sampled == 0.0 { 1.0 } else { (sampled + 0.0 + to_end) / sampled })
 }
 

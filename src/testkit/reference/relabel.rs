@@ -18,11 +18,11 @@ use crate::promql::signature::FunctionName;
 
 impl Evaluator<'_> {
     /// Evaluates a string argument. A label name must not be empty.
-    fn label_text(&mut self, id: ExprId, what: &str, is_name: bool) -> Result<String, Error> {
+    fn label_text(&mut self, id: ExprId, context: &str, is_name: bool) -> Result<String, Error> {
         let bytes = self.text(id, StepGrid::instant(0))?;
         match std::str::from_utf8(&bytes) {
             Ok(text) if !(is_name && text.is_empty()) => Ok(text.to_owned()),
-            _ => Err(Error::query(format!("{what}: {}", String::from_utf8_lossy(&bytes)))),
+            _ => Err(Error::query(format!("{context}: {}", String::from_utf8_lossy(&bytes)))),
         }
     }
 
@@ -35,9 +35,9 @@ impl Evaluator<'_> {
         let replacement = self.label_text(args[2], "invalid replacement in label_replace()", false)?;
         let source = self.label_text(args[3], "invalid source label name in label_replace()", false)?;
         let template = pattern.template(&replacement);
-        let written = |labels: &Labels| pattern.replace(labels.get(&source), &template);
+        let value_of = |labels: &Labels| pattern.replace(labels.get(&source), &template);
         let input = self.vector(args[0], grid)?;
-        write_label(input, &target, written)
+        write_label(input, &target, value_of)
     }
 
     pub(super) fn label_join(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
@@ -47,12 +47,12 @@ impl Evaluator<'_> {
         }
         let target = self.label_text(call.args[1], "invalid destination label name in label_join()", true)?;
         let separator = self.label_text(call.args[2], "invalid separator in label_join()", false)?;
-        let written = |labels: &Labels| {
+        let value_of = |labels: &Labels| {
             let values: Vec<&str> = sources.iter().map(|name| labels.get(name)).collect();
             Some(values.join(&separator))
         };
         let input = self.vector(call.args[0], grid)?;
-        write_label(input, &target, written)
+        write_label(input, &target, value_of)
     }
 
     pub(super) fn sort(&mut self, call: &Call, span: Span, grid: StepGrid) -> Result<Vec<Series>, Error> {
@@ -85,10 +85,10 @@ impl Evaluator<'_> {
 fn write_label(
     mut series: Vec<Series>,
     target: &str,
-    written: impl Fn(&Labels) -> Option<String>,
+    value_of: impl Fn(&Labels) -> Option<String>,
 ) -> Result<Vec<Series>, Error> {
     for s in &mut series {
-        if let Some(text) = written(&s.labels) {
+        if let Some(text) = value_of(&s.labels) {
             s.labels = s.labels.to_builder().set(target, &text).build();
             s.dropped &= target != METRIC_NAME;
         }

@@ -8,27 +8,28 @@
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Sum {
     pub value: f64,
-    pub lost: f64,
+    pub compensation: f64,
 }
 
 impl Sum {
     pub fn add(self, v: f64) -> Self {
         let value = self.value + v;
         if value.is_infinite() {
-            return Self { value, lost: 0.0 };
+            return Self { value, compensation: 0.0 };
         }
-        let lost = if self.value.abs() >= v.abs() { (self.value - value) + v } else { (v - value) + self.value };
-        Self { value, lost: self.lost + lost }
+        let compensation =
+            if self.value.abs() >= v.abs() { (self.value - value) + v } else { (v - value) + self.value };
+        Self { value, compensation: self.compensation + compensation }
     }
 
     pub fn total(self) -> f64 {
-        self.value + self.lost
+        self.value + self.compensation
     }
 }
 
 /// Returns the sum divided by the count, switching to an incremental mean if the sum overflows.
 pub(super) fn mean(values: &[f64]) -> f64 {
-    let mut sum = Sum { value: values.first().copied().unwrap_or(f64::NAN), lost: 0.0 };
+    let mut sum = Sum { value: values.first().copied().unwrap_or(f64::NAN), compensation: 0.0 };
     let mut moving: Option<Sum> = None;
     for (i, v) in values.iter().enumerate().skip(1) {
         let count = (i + 1) as f64;
@@ -40,14 +41,14 @@ pub(super) fn mean(values: &[f64]) -> f64 {
                     sum = next;
                     continue;
                 }
-                Sum { value: sum.value / (count - 1.0), lost: sum.lost / (count - 1.0) }
+                Sum { value: sum.value / (count - 1.0), compensation: sum.compensation / (count - 1.0) }
             }
         };
         let q = (count - 1.0) / count;
-        moving = Some(Sum { value: q * mean.value, lost: q * mean.lost }.add(v / count));
+        moving = Some(Sum { value: q * mean.value, compensation: q * mean.compensation }.add(v / count));
     }
     let count = values.len() as f64;
-    moving.map_or(sum.value / count + sum.lost / count, Sum::total)
+    moving.map_or(sum.value / count + sum.compensation / count, Sum::total)
 }
 
 /// Welford's variance, with compensated summation.

@@ -38,11 +38,11 @@ impl Evaluator<'_> {
     }
 }
 
-fn check_factor(what: &str, short: &str, v: f64) -> Result<(), Error> {
+fn check_factor(name: &str, short: &str, v: f64) -> Result<(), Error> {
     if v <= 0.0 || v >= 1.0 {
         // Go's `%f`.
         let v = if v.is_infinite() { format!("{}Inf", if v > 0.0 { "+" } else { "-" }) } else { format!("{v:.6}") };
-        return Err(Error::query(format!("invalid {what} factor. Expected: 0 < {short} < 1, got: {v}")));
+        return Err(Error::query(format!("invalid {name} factor. Expected: 0 < {short} < 1, got: {v}")));
     }
     Ok(())
 }

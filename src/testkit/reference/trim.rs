@@ -5,7 +5,7 @@
 //!
 //! *Not here:* quantiles (`native`).
 
-use super::apart::Apart;
+use super::apart::UnpackedHistogram;
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, buckets};
 
@@ -45,10 +45,10 @@ pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
         };
     }
     if !lost {
-        return Apart::of(h).whole();
+        return UnpackedHistogram::of(h).to_histogram();
     }
     (out.count, out.sum) = (count, sum);
-    Apart::of(&out).whole()
+    UnpackedHistogram::of(&out).to_histogram()
 }
 
 /// Returns the zero bucket; for a one-sided histogram, only the half on that side.
@@ -79,7 +79,7 @@ fn cut(b: &Bucket, at: f64, upper: bool, scale: Scale) -> (f64, f64) {
         return if b.count.is_nan() { (f64::NAN, f64::NAN) } else { (0.0, 0.0) };
     }
     if b.lower == f64::NEG_INFINITY || b.upper == f64::INFINITY {
-        return if upper { cut_endless_above(b, at) } else { cut_endless_below(b, at) };
+        return if upper { cut_unbounded_above(b, at) } else { cut_unbounded_below(b, at) };
     }
     let below = position(b, at, scale);
     let share = if upper { below } else { 1.0 - below };
@@ -105,7 +105,7 @@ fn position(b: &Bucket, v: f64, scale: Scale) -> f64 {
 }
 
 /// Trims the observations above `at` from an unbounded custom bucket.
-fn cut_endless_above(b: &Bucket, at: f64) -> (f64, f64) {
+fn cut_unbounded_above(b: &Bucket, at: f64) -> (f64, f64) {
     let all = (
         b.count,
         if b.upper == f64::INFINITY {
@@ -131,7 +131,7 @@ fn cut_endless_above(b: &Bucket, at: f64) -> (f64, f64) {
 }
 
 /// Trims the observations below `at` from an unbounded custom bucket.
-fn cut_endless_below(b: &Bucket, at: f64) -> (f64, f64) {
+fn cut_unbounded_below(b: &Bucket, at: f64) -> (f64, f64) {
     if at == f64::NEG_INFINITY {
         return (b.count, if b.lower == f64::NEG_INFINITY { b.upper } else { b.lower });
     }

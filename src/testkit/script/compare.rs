@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::parse::{Eval, Expected, ExpectedSeries, When};
+use super::parse::{Eval, EvalTime, ExpectedAnnotations, ExpectedSeries};
 use crate::model::{Histogram, Labels, StepGrid, is_stale};
 use crate::promql::annotations::{Annotations, Severity};
 use crate::promql::exec::column::Sample;
@@ -129,7 +129,7 @@ pub fn check_annotations(eval: &Eval, query: &str, got: &Annotations) -> Result<
     check_severity(&eval.info, "info", &got.render(Severity::Info, query, 0))
 }
 
-fn check_severity(want: &Expected, word: &str, got: &[String]) -> Result<(), String> {
+fn check_severity(want: &ExpectedAnnotations, word: &str, got: &[String]) -> Result<(), String> {
     if want.none && !got.is_empty() {
         return Err(format!("expected no {word} but got {got:?}"));
     }
@@ -164,10 +164,10 @@ pub fn check_value(eval: &Eval, got: &QueryValue) -> Result<(), String> {
         };
     }
     match (got, eval.when, eval.matrix) {
-        (QueryValue::Matrix(m), _, Some(grid)) | (QueryValue::Matrix(m), When::Range(grid), None) => {
+        (QueryValue::Matrix(m), _, Some(grid)) | (QueryValue::Matrix(m), EvalTime::Range(grid), None) => {
             check_matrix(&eval.series, m, grid)
         }
-        (QueryValue::Vector(v), When::Instant(_), None) => check_vector(eval, v, eval.ordered),
+        (QueryValue::Vector(v), EvalTime::Instant(_), None) => check_vector(eval, v, eval.ordered),
         (other, ..) => Err(format!("unexpected type of result: {other:?}")),
     }
 }

@@ -9,4 +9,4 @@ pub mod nhcb;
 pub mod parse;
 pub mod run;
 
-pub use run::{Outcome, Storage, options, run_script, run_script_on, run_script_with};
+pub use run::{EvalOutcome, Storage, options, run_script, run_script_on, run_script_with};

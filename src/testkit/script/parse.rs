@@ -17,11 +17,11 @@ use crate::promql::series_values::{Written, parse_starts, parse_values};
 #[derive(Debug, Clone)]
 pub struct Command {
     pub line: usize,
-    pub kind: Kind,
+    pub kind: CommandKind,
 }
 
 #[derive(Debug, Clone)]
-pub enum Kind {
+pub enum CommandKind {
     /// Deletes all series.
     Clear,
     Load(Load),
@@ -70,7 +70,7 @@ impl Pattern {
 
 /// Expected annotations of one severity.
 #[derive(Debug, Clone, Default)]
-pub struct Expected {
+pub struct ExpectedAnnotations {
     /// Each pattern must match an annotation, and each annotation a pattern.
     pub some: Vec<Pattern>,
     /// No annotation is allowed.
@@ -89,7 +89,7 @@ pub struct ExpectedSeries {
 
 /// When a query is evaluated.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum When {
+pub enum EvalTime {
     /// The evaluation time in milliseconds.
     Instant(i64),
     Range(StepGrid),
@@ -98,14 +98,14 @@ pub enum When {
 /// A query and its expected result.
 #[derive(Debug, Clone)]
 pub struct Eval {
-    pub when: When,
+    pub when: EvalTime,
     pub query: String,
     /// The order of series matters.
     pub ordered: bool,
     /// If not empty, the query must fail with a message that matches all of these.
     pub fail: Vec<Pattern>,
-    pub warn: Expected,
-    pub info: Expected,
+    pub warn: ExpectedAnnotations,
+    pub info: ExpectedAnnotations,
     pub series: Vec<ExpectedSeries>,
     pub scalar: Option<f64>,
     pub string: Option<Vec<u8>>,
@@ -125,15 +125,15 @@ pub fn parse_script(text: &str) -> Result<Vec<Command>, String> {
         if word.is_empty() {
             at += 1;
         } else if word == "clear" {
-            out.push(Command { line: number, kind: Kind::Clear });
+            out.push(Command { line: number, kind: CommandKind::Clear });
             at += 1;
         } else if word.starts_with("load") {
             let load = parse_load(&lines[at..end]).map_err(tag)?;
-            out.push(Command { line: number, kind: Kind::Load(load) });
+            out.push(Command { line: number, kind: CommandKind::Load(load) });
             at = end;
         } else if word.starts_with("eval") {
             let (eval, used) = parse_eval(&lines[at..end]).map_err(tag)?;
-            out.push(Command { line: number, kind: Kind::Eval(Box::new(eval)) });
+            out.push(Command { line: number, kind: CommandKind::Eval(Box::new(eval)) });
             at += used;
         } else {
             return Err(tag(format!("invalid command {line:?}")));
@@ -185,14 +185,14 @@ fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
     let range = regex(r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$")?;
     let (suffix, when, query) = if let Some(c) = instant.captures(lines[0]) {
         let at = c.get(2).map_or(Ok(0), |m| parse_duration_ms(m.as_str()))?;
-        (c.get(1).map(|m| m.as_str().to_owned()), When::Instant(at), c[3].to_owned())
+        (c.get(1).map(|m| m.as_str().to_owned()), EvalTime::Instant(at), c[3].to_owned())
     } else if let Some(c) = range.captures(lines[0]) {
         let grid = StepGrid {
             start: parse_duration_ms(&c[2])?,
             end: parse_duration_ms(&c[3])?,
             step: parse_duration_ms(&c[4])?,
         };
-        (c.get(1).map(|m| m.as_str().to_owned()), When::Range(grid), c[5].to_owned())
+        (c.get(1).map(|m| m.as_str().to_owned()), EvalTime::Range(grid), c[5].to_owned())
     } else {
         return Err(format!("invalid eval command {:?}", lines[0]));
     };
@@ -201,8 +201,8 @@ fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
         query,
         ordered: suffix.as_deref() == Some("ordered"),
         fail: Vec::new(),
-        warn: Expected { any: suffix.as_deref() == Some("warn"), ..Expected::default() },
-        info: Expected { any: suffix.as_deref() == Some("info"), ..Expected::default() },
+        warn: ExpectedAnnotations { any: suffix.as_deref() == Some("warn"), ..ExpectedAnnotations::default() },
+        info: ExpectedAnnotations { any: suffix.as_deref() == Some("info"), ..ExpectedAnnotations::default() },
         series: Vec::new(),
         scalar: None,
         string: None,

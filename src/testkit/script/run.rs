@@ -7,7 +7,7 @@
 
 use super::compare::{check_annotations, check_sorted, check_value, check_vector};
 use super::nhcb;
-use super::parse::{Command, Eval, Kind, Load, When, parse_script};
+use super::parse::{Command, CommandKind, Eval, EvalTime, Load, parse_script};
 use crate::model::{Labels, StepGrid};
 use crate::promql::ast::{Ast, At, Expr, ExprId};
 use crate::promql::exec::column::Sample;
@@ -22,7 +22,7 @@ use crate::promql::{ParseOptions, parse};
 
 /// The outcome of one eval.
 #[derive(Debug, Clone)]
-pub struct Outcome {
+pub struct EvalOutcome {
     /// The 1-based line of the eval.
     pub line: usize,
     pub query: String,
@@ -70,13 +70,13 @@ impl Storage for MemorySource {
 pub type Evaluate<'a, S> = &'a dyn Fn(&S, &Ast, Times) -> Result<QueryResult, String>;
 
 /// Runs a script against the engine. `Err` means that the script itself is invalid.
-pub fn run_script(text: &str, options: EngineOptions) -> Result<Vec<Outcome>, String> {
+pub fn run_script(text: &str, options: EngineOptions) -> Result<Vec<EvalOutcome>, String> {
     let evaluate = |source: &MemorySource, ast: &Ast, times| query(&Engine::new(options), source, ast, times);
     run_script_with(text, &evaluate)
 }
 
 /// Runs a script against any evaluator. `Err` means that the script itself is invalid.
-pub fn run_script_with(text: &str, evaluate: Evaluate<'_, MemorySource>) -> Result<Vec<Outcome>, String> {
+pub fn run_script_with(text: &str, evaluate: Evaluate<'_, MemorySource>) -> Result<Vec<EvalOutcome>, String> {
     run(text, &mut MemorySource::new(), Runner { evaluate, variants: true })
 }
 
@@ -86,14 +86,14 @@ pub fn run_script_on<S: Storage + Source>(
     text: &str,
     options: EngineOptions,
     storage: &mut S,
-) -> Result<Vec<Outcome>, String> {
+) -> Result<Vec<EvalOutcome>, String> {
     let evaluate = |source: &S, ast: &Ast, times| {
-        let alone = query(&Engine::new(options), source, ast, times);
-        let helped = query(&Engine::new(options).with_helpers(Helpers::eager(3)), source, ast, times);
+        let serial = query(&Engine::new(options), source, ast, times);
+        let parallel = query(&Engine::new(options).with_helpers(Helpers::eager(3)), source, ast, times);
         // Compare the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
-        match format!("{alone:?}") == format!("{helped:?}") {
-            true => alone,
-            false => Err(format!("one thread returns {alone:?}, four return {helped:?}")),
+        match format!("{serial:?}") == format!("{parallel:?}") {
+            true => serial,
+            false => Err(format!("one thread returns {serial:?}, four return {parallel:?}")),
         }
     };
     run(text, storage, Runner { evaluate: &evaluate, variants: false })
@@ -105,15 +105,15 @@ fn query(engine: &Engine, source: &dyn Source, ast: &Ast, times: Times) -> Resul
     futures::executor::block_on(query).map_err(|e| e.to_string())
 }
 
-fn run<S: Storage>(text: &str, storage: &mut S, runner: Runner<'_, S>) -> Result<Vec<Outcome>, String> {
+fn run<S: Storage>(text: &str, storage: &mut S, runner: Runner<'_, S>) -> Result<Vec<EvalOutcome>, String> {
     let mut out = Vec::new();
     for Command { line, kind } in parse_script(text)? {
         match kind {
-            Kind::Clear => storage.clear(),
-            Kind::Load(load) => store(&load, storage).map_err(|e| format!("line {line}: {e}"))?,
-            Kind::Eval(eval) => {
+            CommandKind::Clear => storage.clear(),
+            CommandKind::Load(load) => store(&load, storage).map_err(|e| format!("line {line}: {e}"))?,
+            CommandKind::Eval(eval) => {
                 let error = runner.check(&eval, storage).err();
-                out.push(Outcome { line, query: eval.query.clone(), error });
+                out.push(EvalOutcome { line, query: eval.query.clone(), error });
             }
         }
     }
@@ -150,8 +150,8 @@ impl<S> Runner<'_, S> {
             Err(e) => return check_failure(eval, Err(e.to_string())).map(|_| ()),
         };
         match eval.when {
-            When::Range(grid) => self.check_once(eval, source, &ast, Times::Range(grid)),
-            When::Instant(t) => {
+            EvalTime::Range(grid) => self.check_once(eval, source, &ast, Times::Range(grid)),
+            EvalTime::Instant(t) => {
                 let t = eval.matrix.map_or(t, |grid| grid.end);
                 self.check_once(eval, source, &ast, Times::Instant(t))?;
                 if !self.variants {

@@ -19,13 +19,13 @@ use parking_lot::Mutex;
 use super::Planted;
 use super::world::World;
 use crate::env::Rng;
-use crate::store::faulty::{Fault, Faulty, Op};
+use crate::store::faulty::{Fault, FaultyStore, Op};
 use crate::store::{Bucket, Metrics, Tables};
 
 /// The maximum latency of a healthy bucket, in microseconds.
-pub(super) const NEAR_US: u64 = 5_000;
+pub(super) const NORMAL_LATENCY_US: u64 = 5_000;
 /// The delay before a put that was acknowledged early takes effect.
-const TOO_LATE: Duration = Duration::from_secs(2);
+const EARLY_ACK_DELAY: Duration = Duration::from_secs(2);
 
 /// The bucket and its current faults.
 pub(super) struct SimBucket {
@@ -33,15 +33,15 @@ pub(super) struct SimBucket {
     /// Failed requests per thousand.
     pub(super) refused: AtomicU64,
     /// The maximum latency in microseconds.
-    pub(super) way_us: AtomicU64,
+    pub(super) latency_us: AtomicU64,
     /// Modification times in Unix milliseconds, on which deletion depends.
     written: Mutex<BTreeMap<Path, i64>>,
 }
 
 impl SimBucket {
     pub(super) fn new() -> Self {
-        let (refused, way_us) = (AtomicU64::new(0), AtomicU64::new(NEAR_US));
-        Self { store: Arc::new(InMemory::new()), refused, way_us, written: Mutex::default() }
+        let (refused, latency_us) = (AtomicU64::new(0), AtomicU64::new(NORMAL_LATENCY_US));
+        Self { store: Arc::new(InMemory::new()), refused, latency_us, written: Mutex::default() }
     }
 
     /// Opens the tables directly, bypassing the cluster and all faults.
@@ -56,7 +56,7 @@ impl SimBucket {
 
     pub(super) fn heal(&self) {
         self.refused.store(0, Ordering::Relaxed);
-        self.way_us.store(NEAR_US, Ordering::Relaxed);
+        self.latency_us.store(NORMAL_LATENCY_US, Ordering::Relaxed);
     }
 }
 
@@ -65,15 +65,15 @@ pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
     let (planning, pacing, dating) = (Arc::clone(world), Arc::clone(world), Arc::clone(world));
     let plan = move |op, key: &Path| match alive.load(Ordering::Relaxed) {
         true => fault(&planning, op, key),
-        false => Fault::Before,
+        false => Fault::Reject,
     };
-    let way = move || Duration::from_micros(pacing.rng.below(pacing.bucket.way_us.load(Ordering::Relaxed) + 1));
+    let latency = move || Duration::from_micros(pacing.rng.below(pacing.bucket.latency_us.load(Ordering::Relaxed) + 1));
     let written = move |key: &Path| {
         let written = dating.bucket.written.lock().get(key).copied();
         // With the bucket's clock far in the future, the node's clock alone decides expiry.
         if dating.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { written }
     };
-    Faulty::in_time(Arc::clone(&world.bucket.store), plan, way, written)
+    FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, written)
 }
 
 fn fault(world: &World, op: Op, key: &Path) -> Fault {
@@ -85,12 +85,12 @@ fn fault(world: &World, op: Op, key: &Path) -> Fault {
     if world.rng.below(1000) < world.bucket.refused.load(Ordering::Relaxed) {
         return match (op, world.rng.below(3)) {
             (Op::Create, 0) => Fault::FalseConflict,
-            (Op::Put | Op::Create, 1) => Fault::LostAnswer,
-            _ => Fault::Before,
+            (Op::Put | Op::Create, 1) => Fault::LostResponse,
+            _ => Fault::Reject,
         };
     }
     match key.as_ref().contains("/kind=") && op == Op::Put && world.planted(Planted::CommitBeforeUpload) {
-        true => Fault::AnsweredBefore(TOO_LATE),
+        true => Fault::DelayedWrite(EARLY_ACK_DELAY),
         false => Fault::None,
     }
 }

@@ -18,8 +18,8 @@ use super::Planted;
 use crate::env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
 
 /// The size of a log frame without payload, and the offset of its kind byte.
-const FRAME: usize = 56;
-const KIND_AT: usize = 8;
+const EMPTY_FRAME_BYTES: usize = 56;
+const KIND_OFFSET: usize = 8;
 const VOTE: u8 = 4;
 
 /// One process's handle to a disk.
@@ -29,12 +29,12 @@ pub(super) struct NodeDisk {
     pub(super) alive: Arc<AtomicBool>,
     pub(super) rng: Arc<SeededRng>,
     /// The scale of an operation's latency, in microseconds.
-    pub(super) slowness_us: Arc<AtomicU64>,
+    pub(super) latency_us: Arc<AtomicU64>,
     /// The process is paused until this time.
-    pub(super) still_until: Arc<Mutex<Instant>>,
+    pub(super) paused_until: Arc<Mutex<Instant>>,
     pub(super) planted: Option<Planted>,
     /// A file whose sync was skipped; it is synced before the next write.
-    pub(super) owed: Arc<Mutex<Option<Arc<dyn DiskFile>>>>,
+    pub(super) deferred_sync: Arc<Mutex<Option<Arc<dyn DiskFile>>>>,
 }
 
 struct NodeFile {
@@ -43,14 +43,14 @@ struct NodeFile {
     /// Whether the file is a log segment.
     log: bool,
     /// The kind of the last write.
-    last: Mutex<Written>,
+    last: Mutex<WriteKind>,
 }
 
 #[derive(Clone, Copy)]
-enum Written {
+enum WriteKind {
     Vote,
     OtherFrames,
-    Something,
+    Other,
 }
 
 impl NodeDisk {
@@ -60,19 +60,19 @@ impl NodeDisk {
 
     fn file(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         let log = path.parent().is_some_and(|dir| dir.ends_with("log"));
-        Arc::new(NodeFile { file, on: self.clone(), log, last: Mutex::new(Written::Something) })
+        Arc::new(NodeFile { file, on: self.clone(), log, last: Mutex::new(WriteKind::Other) })
     }
 
-    fn pay(&self) -> io::Result<()> {
-        let owed = self.owed.lock().take();
-        owed.map_or(Ok(()), |file| file.sync())
+    fn run_deferred_sync(&self) -> io::Result<()> {
+        let deferred_sync = self.deferred_sync.lock().take();
+        deferred_sync.map_or(Ok(()), |file| file.sync())
     }
 }
 
 impl Disk for NodeDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.check()?;
-        self.pay()?;
+        self.run_deferred_sync()?;
         Ok(self.file(path, self.disk.create(path)?))
     }
 
@@ -107,19 +107,19 @@ impl Disk for NodeDisk {
     }
 
     fn device_time(&self) -> Option<Duration> {
-        let most = self.slowness_us.load(Ordering::Relaxed);
-        let still = self.still_until.lock().saturating_duration_since(Instant::now());
-        Some(still + Duration::from_micros(most / 4 + self.rng.below(most)))
+        let latency = self.latency_us.load(Ordering::Relaxed);
+        let pause = self.paused_until.lock().saturating_duration_since(Instant::now());
+        Some(pause + Duration::from_micros(latency / 4 + self.rng.below(latency)))
     }
 }
 
 impl DiskFile for NodeFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.on.pay()?;
-        *self.last.lock() = match bytes.get(KIND_AT) {
-            Some(&VOTE) if bytes.len() == FRAME => Written::Vote,
-            Some(_) if offset > 0 && self.log => Written::OtherFrames,
-            _ => Written::Something,
+        self.on.run_deferred_sync()?;
+        *self.last.lock() = match bytes.get(KIND_OFFSET) {
+            Some(&VOTE) if bytes.len() == EMPTY_FRAME_BYTES => WriteKind::Vote,
+            Some(_) if offset > 0 && self.log => WriteKind::OtherFrames,
+            _ => WriteKind::Other,
         };
         self.file.write_at(offset, bytes)
     }
@@ -134,12 +134,12 @@ impl DiskFile for NodeFile {
 
     fn sync(&self) -> io::Result<()> {
         let early = match *self.last.lock() {
-            Written::Vote => matches!(self.on.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
-            Written::OtherFrames => self.on.planted == Some(Planted::AckBeforeSync),
-            Written::Something => false,
+            WriteKind::Vote => matches!(self.on.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
+            WriteKind::OtherFrames => self.on.planted == Some(Planted::AckBeforeSync),
+            WriteKind::Other => false,
         };
         if early {
-            *self.on.owed.lock() = Some(Arc::clone(&self.file));
+            *self.on.deferred_sync.lock() = Some(Arc::clone(&self.file));
             return Ok(());
         }
         self.file.sync()

@@ -9,37 +9,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::node::Running;
-use super::workload::{PATIENCE, select_of};
+use super::node::SimProcess;
+use super::workload::{REQUEST_TIMEOUT, select_of};
 use super::world::{NODES, World};
 use crate::config::Limits;
 use crate::env::{Rng, SeededRng};
 use crate::ingest::exposition::push;
 use crate::ingest::outcome::Rejections;
 use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
-use crate::store::layout::{self, Spelling, TableDir};
+use crate::store::layout::{self, DirEncoding, TableDir};
 
-const KEPT: Duration = Duration::from_secs(2 * 3600);
+const RETENTION: Duration = Duration::from_secs(2 * 3600);
 /// The interval between two requests.
-const PACE: Duration = Duration::from_millis(100);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// The clock skew of all nodes under `Planted::ExpiredByOneClock`, in milliseconds.
 pub(super) const AHEAD_MS: i64 = 3_600_000;
 const NAME: &str = "expiring";
 
 /// Returns the tenant and its limits.
 pub(super) fn limits(limits: &Limits) -> Option<(TenantId, Limits)> {
-    Some((TenantId::new(NAME).ok()?, Limits { retention: KEPT, ..limits.clone() }))
+    Some((TenantId::new(NAME).ok()?, Limits { retention: RETENTION, ..limits.clone() }))
 }
 
 /// Whether a seed has this client.
-pub(super) fn is_in(seed: u64) -> bool {
+pub(super) fn is_enabled(seed: u64) -> bool {
     SeededRng::new(seed ^ 0xE0_9172).below(4) == 0
 }
 
 /// Returns the size of the tenant's table in bytes, metadata included.
 pub(super) async fn size(world: &World) -> u64 {
     let Some((tenant, _)) = limits(&Limits::default()) else { return 0 };
-    let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, Spelling::At))).await;
+    let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, DirEncoding::At))).await;
     size.inspect_err(|e| world.violated("bucket_is_listed", e.to_string())).unwrap_or_default()
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn run(world: Arc<World>) {
     };
     let mut acked = BTreeSet::new();
     while !world.is_stopped() {
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(REQUEST_INTERVAL).await;
         world.lull().await;
         let (t, node) = (world.now_ms(), 1 + rng.below(NODES));
         let Some(running) = world.running(node) else { continue };
@@ -62,13 +62,13 @@ pub(super) async fn run(world: Arc<World>) {
         }
         let matcher = Matcher::equal("__name__", NAME);
         let read = select_of(&running, tenant.clone(), matcher, TimeRange::all());
-        let Ok(Ok(read)) = tokio::time::timeout(PATIENCE, read).await else { continue };
+        let Ok(Ok(read)) = tokio::time::timeout(REQUEST_TIMEOUT, read).await else { continue };
         if !running.alive.load(Ordering::Relaxed) {
             continue;
         }
         let found: BTreeSet<i64> = read.iter().flat_map(|(_, samples)| samples).map(|(t, _)| *t).collect();
         // Read the clock again: time has passed during the query.
-        let kept_from = world.now_ms() - KEPT.as_millis() as i64;
+        let kept_from = world.now_ms() - RETENTION.as_millis() as i64;
         acked = acked.split_off(&kept_from);
         if let Some(gone) = acked.range(..=t).find(|t| !found.contains(t)) {
             let age = (world.now_ms() - gone) / 60_000;
@@ -78,10 +78,10 @@ pub(super) async fn run(world: Arc<World>) {
 }
 
 /// Writes one sample and returns whether it was acknowledged.
-async fn write(running: &Running, tenant: &TenantId, t: i64) -> bool {
+async fn write(running: &SimProcess, tenant: &TenantId, t: i64) -> bool {
     let mut batch = Batch::default();
     push(&mut batch, tenant, &Labels::from_pairs([("__name__", NAME)]), SampleRow { t, v: 1.0, start: 0 });
     let stored = running.ingest.store(tenant, &mut batch, Rejections::default());
-    let stored = tokio::time::timeout(PATIENCE, stored).await;
+    let stored = tokio::time::timeout(REQUEST_TIMEOUT, stored).await;
     matches!(stored, Ok(Ok(outcome)) if outcome.samples == 1) && running.alive.load(Ordering::Relaxed)
 }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Planted;
-use super::bucket::NEAR_US;
+use super::bucket::NORMAL_LATENCY_US;
 use super::invariants;
-use super::network::{CALM, Weather};
+use super::network::{HEALTHY_LINKS, LinkQuality};
 use super::world::{DISK_US, NODES, World};
 use crate::env::Rng;
 use crate::meta::META;
@@ -26,20 +26,20 @@ pub(super) async fn run(world: &Arc<World>, time: Duration) {
     let end = Instant::now() + time;
     let pause = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
     while Instant::now() < end {
-        tokio::time::sleep(world.draw(pause).min(end - Instant::now())).await;
-        one(world);
+        tokio::time::sleep(world.random_duration(pause).min(end - Instant::now())).await;
+        inject_one(world);
         invariants::observe(world).await;
     }
 }
 
 /// Pauses the clients now and then so that groups quiesce, if quiescing is enabled.
-pub(super) async fn lulls(world: Arc<World>) {
-    while !world.is_calm() && !world.config.raft.quiesce_after.is_zero() {
-        tokio::time::sleep(world.draw(Duration::from_secs(6))).await;
-        let until = Instant::now() + world.draw(Duration::from_secs(15));
+pub(super) async fn idle_periods(world: Arc<World>) {
+    while !world.is_healed() && !world.config.raft.quiesce_after.is_zero() {
+        tokio::time::sleep(world.random_duration(Duration::from_secs(6))).await;
+        let until = Instant::now() + world.random_duration(Duration::from_secs(15));
         *world.lull.lock() = until;
         tokio::time::sleep_until(until).await;
-        if (1..=NODES).filter_map(|id| world.running(id)).any(|running| running.silent.get() > 0) {
+        if (1..=NODES).filter_map(|id| world.running(id)).any(|running| running.quiesced.get() > 0) {
             world.count("groups quiesced");
         }
     }
@@ -55,8 +55,8 @@ fn group(world: &World) -> GroupId {
     groups.get(world.rng.below(1 + groups.len() as u64) as usize).copied().unwrap_or(META)
 }
 
-fn one(world: &Arc<World>) {
-    let down = world.draw(Duration::from_millis([50, 1000, 6000][world.rng.below(3) as usize]));
+fn inject_one(world: &Arc<World>) {
+    let down = world.random_duration(Duration::from_millis([50, 1000, 6000][world.rng.below(3) as usize]));
     let fault = world.rng.below(18);
     match fault {
         0 | 1 => crash(world, node(world), true, down, "power lost"),
@@ -66,27 +66,27 @@ fn one(world: &Arc<World>) {
             leader.into_iter().for_each(|id| crash(world, id, true, down, "leader lost power"));
         }
         // Only a cluster-wide power loss exposes an early acknowledgement, so never skip it when that is planted.
-        5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => mend(world),
-        5 => (1..=NODES).for_each(|id| crash(world, id, true, world.draw(down), "all lost power")),
+        5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => heal(world),
+        5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(down), "all lost power")),
         6 => {
             let id = node(world);
             world.count("power loss scheduled");
             world.nodes[&id].disk.crash_at(1 + world.rng.below(20));
         }
         7 => partition(world),
-        8..=10 => mend(world),
-        11 => weather(world),
+        8..=10 => heal(world),
+        11 => degrade_network(world),
         12 => {
             let slow = [DISK_US, 5_000, 60_000, 400_000][world.rng.below(4) as usize];
             world.count("disk slowed");
-            world.nodes[&node(world)].slowness_us.store(slow, Ordering::Relaxed);
+            world.nodes[&node(world)].latency_us.store(slow, Ordering::Relaxed);
         }
         13 => {
             // When nodes compare clocks, a majority of clocks must stay correct.
-            let (most, nodes) = if world.compares_clocks { (8 * HOUR_MS, 2) } else { (HOUR_MS, NODES) };
+            let (max, nodes) = if world.compares_clocks { (8 * HOUR_MS, 2) } else { (HOUR_MS, NODES) };
             // Cover small skews too.
-            let most = if world.rng.below(2) == 0 { most } else { most.min(9_000) };
-            let skew = world.rng.below(2 * most as u64) as i64 - most;
+            let max = if world.rng.below(2) == 0 { max } else { max.min(9_000) };
+            let skew = world.rng.below(2 * max as u64) as i64 - max;
             world.count("clock jumped");
             world.nodes[&(1 + world.rng.below(nodes))].clock.skew(skew);
         }
@@ -96,24 +96,24 @@ fn one(world: &Arc<World>) {
     }
 }
 
-fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration, why: &'static str) {
+fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration, reason: &'static str) {
     if world.running(node).is_some() {
-        world.count(why);
-        world.crash(node, power, down, why);
+        world.count(reason);
+        world.crash(node, power, down, reason);
     }
 }
 
 /// May crash a node at a critical moment. Rarer moments pass a higher `weight`.
-pub(super) fn aimed(world: &Arc<World>, node: u64, weight: u64, why: &'static str) {
-    if !world.is_calm() && world.rng.below(1000) < weight * world.aim {
-        let down = world.draw(Duration::from_millis(500));
-        crash(world, node, true, down, why);
+pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'static str) {
+    if !world.is_healed() && world.rng.below(1000) < weight * world.crash_rate {
+        let down = world.random_duration(Duration::from_millis(500));
+        crash(world, node, true, down, reason);
     }
 }
 
 /// May pause a process just before it sends a message, in seeds that evaluate rules.
-pub(super) fn paused(world: &World, node: u64) {
-    if world.compares_clocks && !world.is_calm() && world.pauses.below(100_000) < world.aim {
+pub(super) fn maybe_pause(world: &World, node: u64) {
+    if world.compares_clocks && !world.is_healed() && world.pauses.below(100_000) < world.crash_rate {
         world.pause(node, Duration::from_millis(100 + world.pauses.below(6_000)));
     }
 }
@@ -129,28 +129,28 @@ fn partition(world: &World) {
     world.trace.event(|| format!("cut {side:05b}{}", if one_way { ", one way" } else { "" }));
 }
 
-fn mend(world: &World) {
+fn heal(world: &World) {
     world.trace.event(|| "network and bucket healed".into());
     world.network.heal();
-    world.weather(CALM);
+    world.link_quality(HEALTHY_LINKS);
     world.bucket.heal();
 }
 
 fn bucket(world: &World) {
     let refused = [0, 100, 500, 1000][world.rng.below(4) as usize];
-    let way = [NEAR_US, 100_000, 1_000_000][world.rng.below(3) as usize];
+    let latency = [NORMAL_LATENCY_US, 100_000, 1_000_000][world.rng.below(3) as usize];
     world.count("bucket slow or failing");
-    world.trace.event(|| format!("the bucket fails {refused} of 1000 requests, latency up to {way} us"));
+    world.trace.event(|| format!("the bucket fails {refused} of 1000 requests, latency up to {latency} us"));
     world.bucket.refused.store(refused, Ordering::Relaxed);
-    world.bucket.way_us.store(way, Ordering::Relaxed);
+    world.bucket.latency_us.store(latency, Ordering::Relaxed);
 }
 
-fn weather(world: &World) {
+fn degrade_network(world: &World) {
     let lost = [0, 10, 100, 300][world.rng.below(4) as usize];
-    let most = [1_000, 20_000, 300_000][world.rng.below(3) as usize];
+    let max = [1_000, 20_000, 300_000][world.rng.below(3) as usize];
     world.count("network degraded");
-    world.trace.event(|| format!("{lost} of 1000 messages are lost, delays up to {most} us"));
-    world.weather(Weather { lost, delay_us: (100, most) });
+    world.trace.event(|| format!("{lost} of 1000 messages are lost, delays up to {max} us"));
+    world.link_quality(LinkQuality { lost, delay_us: (100, max) });
 }
 
 /// Makes a random replica write a snapshot and truncate its log.

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use super::Planted;
 use super::world::{EPOCH, GROUPS, NODES, REPLICAS, World, first_groups};
-use crate::meta::{Answer, ClusterId, Command, Init, Join, META, Node, Placement, protocol};
+use crate::meta::{ClusterId, Command, Init, Join, META, MetaReply, Node, Placement, protocol};
 use crate::model::NodeId;
 use crate::raft::{GroupId, Peer, ReplicaId};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(uuid::Uuid::from_u128(0x51));
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A node's replica of meta.
 pub(super) fn meta_replica(node: u64) -> ReplicaId {
     ReplicaId(node)
 }
 
-pub(super) fn founders() -> BTreeMap<ReplicaId, Peer> {
+pub(super) fn initial_members() -> BTreeMap<ReplicaId, Peer> {
     (1..=NODES).map(|node| (meta_replica(node), Peer { node: NodeId(node) })).collect()
 }
 
@@ -30,7 +30,7 @@ fn placement(group: GroupId, nodes: u64) -> Placement {
     Placement { replicas, ..Placement::default() }
 }
 
-pub(super) async fn found(world: &Arc<World>) {
+pub(super) async fn bootstrap(world: &Arc<World>) {
     let name = |node: u64| format!("n{node}");
     let announced = protocol::announced_version();
     let version = || match world.planted(Planted::JudgedByShards) {
@@ -71,11 +71,11 @@ async fn decide(world: &World, command: Command) {
     loop {
         if let Some(running) = world.running(1) {
             match running.meta.propose(command.clone()).await {
-                Ok(Answer::Refused(refusal)) => return world.violated("the_cluster_is_made", refusal.to_string()),
+                Ok(MetaReply::Refused(refusal)) => return world.violated("the_cluster_is_made", refusal.to_string()),
                 Ok(_) => return,
                 Err(e) => world.trace.event(|| format!("the cluster is not bootstrapped yet: {e}")),
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

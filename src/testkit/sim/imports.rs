@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::node::Running;
+use super::node::SimProcess;
 use super::workload::{OUT_OF_ORDER, select_of};
 use super::world::{NODES, World};
 use crate::env::Rng;
@@ -21,10 +21,10 @@ use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 
 const HOUR_MS: i64 = 3_600_000;
 /// How far back requests reach.
-const MOST_HOURS: u64 = 60 * 24;
-const PATIENCE: Duration = Duration::from_secs(6);
+const MAX_AGE_HOURS: u64 = 60 * 24;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// The maximum pause between two imports.
-const PAUSE: Duration = Duration::from_secs(3);
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// The samples of one request: several series with the same timestamps.
 struct Import {
@@ -36,22 +36,22 @@ struct Import {
 /// Runs until the simulation stops.
 pub(super) async fn run(world: Arc<World>) {
     for number in 0.. {
-        tokio::time::sleep(world.draw(PAUSE)).await;
+        tokio::time::sleep(world.random_duration(MAX_PAUSE)).await;
         world.lull().await;
         if world.is_stopped() {
             return;
         }
         let Ok(tenant) = TenantId::new(&format!("import-{number}")) else { return };
-        if one(&world, tenant).await.is_none() {
+        if import_once(&world, tenant).await.is_none() {
             return;
         }
     }
 }
 
 /// Performs and verifies one import. Returns `None` if the simulation stops.
-async fn one(world: &Arc<World>, tenant: TenantId) -> Option<()> {
+async fn import_once(world: &Arc<World>, tenant: TenantId) -> Option<()> {
     let now = world.now_ms();
-    let oldest = now - (1 + world.rng.below(MOST_HOURS)) as i64 * HOUR_MS;
+    let oldest = now - (1 + world.rng.below(MAX_AGE_HOURS)) as i64 * HOUR_MS;
     let mut times: BTreeSet<i64> =
         (0..world.rng.below(8)).map(|_| oldest + world.rng.below((now - oldest) as u64) as i64).collect();
     times.insert(oldest);
@@ -59,13 +59,13 @@ async fn one(world: &Arc<World>, tenant: TenantId) -> Option<()> {
         times.insert(now);
     }
     let import = Import { tenant, series: 1 + world.rng.below(6), times };
-    let wanted = import.series * import.times.len() as u64;
-    for what in ["", "repeated "] {
+    let expected = import.series * import.times.len() as u64;
+    for prefix in ["", "repeated "] {
         let outcome = import.store(world).await?;
-        if outcome.samples != wanted || !outcome.rejected.is_empty() {
-            let (tenant, stored, why) = (&import.tenant, outcome.samples, &outcome.rejected);
-            let how = format!("{tenant}: {stored} of {wanted} {what}samples stored, {why}");
-            world.violated("imports_are_stored_whole", how);
+        if outcome.samples != expected || !outcome.rejected.is_empty() {
+            let (tenant, stored, rejected) = (&import.tenant, outcome.samples, &outcome.rejected);
+            let details = format!("{tenant}: {stored} of {expected} {prefix}samples stored, {rejected}");
+            world.violated("imports_are_stored_whole", details);
         }
     }
     import.read(world).await?;
@@ -86,18 +86,18 @@ impl Import {
     /// Retries the request until it returns an outcome.
     async fn store(&self, world: &Arc<World>) -> Option<WriteOutcome> {
         loop {
-            if let Some(Running { ingest, alive, .. }) = world.running(1 + world.rng.below(NODES)) {
+            if let Some(SimProcess { ingest, alive, .. }) = world.running(1 + world.rng.below(NODES)) {
                 let mut batch = self.batch();
                 let stored = ingest.store(&self.tenant, &mut batch, Rejections::default());
-                let answered = tokio::time::timeout(PATIENCE, stored).await;
-                if let (Ok(Ok(outcome)), true) = (answered, alive.load(Ordering::Relaxed)) {
+                let response = tokio::time::timeout(REQUEST_TIMEOUT, stored).await;
+                if let (Ok(Ok(outcome)), true) = (response, alive.load(Ordering::Relaxed)) {
                     return Some(outcome);
                 }
             }
             if world.is_stopped() {
                 return None;
             }
-            tokio::time::sleep(world.draw(Duration::from_millis(500))).await;
+            tokio::time::sleep(world.random_duration(Duration::from_millis(500))).await;
         }
     }
 
@@ -107,8 +107,8 @@ impl Import {
             if let Some(running) = world.running(1 + world.rng.below(NODES)) {
                 let matcher = Matcher::equal("__name__", "imported");
                 let read = select_of(&running, self.tenant.clone(), matcher, TimeRange::all());
-                let answered = tokio::time::timeout(PATIENCE, read).await;
-                match answered.ok().filter(|_| running.alive.load(Ordering::Relaxed)) {
+                let response = tokio::time::timeout(REQUEST_TIMEOUT, read).await;
+                match response.ok().filter(|_| running.alive.load(Ordering::Relaxed)) {
                     Some(Ok(read)) => {
                         self.compare(world, &read);
                         return Some(());
@@ -123,7 +123,7 @@ impl Import {
             if world.is_stopped() {
                 return None;
             }
-            tokio::time::sleep(world.draw(Duration::from_millis(500))).await;
+            tokio::time::sleep(world.random_duration(Duration::from_millis(500))).await;
         }
     }
 
@@ -134,8 +134,8 @@ impl Import {
         };
         if read.len() as u64 != self.series || read.iter().any(|series| wrong(&series)) {
             let (tenant, times) = (&self.tenant, &self.times);
-            let how = format!("{tenant}: {} series at {times:?} are read as {read:?}", self.series);
-            world.violated("imports_are_stored_whole", how);
+            let details = format!("{tenant}: {} series at {times:?} are read as {read:?}", self.series);
+            world.violated("imports_are_stored_whole", details);
         }
     }
 
@@ -146,15 +146,15 @@ impl Import {
             return Some(());
         }
         let newest = self.times.last().copied()?;
-        let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MOST_HOURS)) as i64 * HOUR_MS;
+        let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MAX_AGE_HOURS)) as i64 * HOUR_MS;
         // Choose a timestamp that no other sample has.
         self.times = BTreeSet::from([late / 1000 * 1000 + 1 - newest.rem_euclid(2)]);
         self.series = 8;
         let outcome = self.store(world).await?;
         if outcome.samples != 0 || outcome.rejected.count(Reason::SampleTooOld) != self.series {
-            let (tenant, stored, why) = (&self.tenant, outcome.samples, &outcome.rejected);
-            let how = format!("{tenant}: {stored} of {} late samples stored, {why}", self.series);
-            world.violated("late_samples_are_judged_alike", how);
+            let (tenant, stored, rejected) = (&self.tenant, outcome.samples, &outcome.rejected);
+            let details = format!("{tenant}: {stored} of {} late samples stored, {rejected}", self.series);
+            world.violated("late_samples_are_judged_alike", details);
         }
         Some(())
     }

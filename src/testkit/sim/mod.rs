@@ -113,7 +113,7 @@ pub struct Options {
 
 /// The result of one simulation.
 #[derive(Debug, Clone, Default)]
-pub struct Outcome {
+pub struct SimOutcome {
     /// The name and details of each violated invariant.
     pub violations: Vec<(&'static str, String)>,
     /// A hash of all events, which differs if two runs diverge.
@@ -129,8 +129,8 @@ pub struct Outcome {
 }
 
 /// Starts a cluster without faults.
-async fn calm(seed: u64) -> Arc<world::World> {
-    rng::fix(seed);
+async fn healthy_cluster(seed: u64) -> Arc<world::World> {
+    rng::seed_thread(seed);
     let world = world::World::new(Options { seed, seconds: 0, planted: None, print: false });
     world.begin().await;
     world.heal();
@@ -139,15 +139,15 @@ async fn calm(seed: u64) -> Arc<world::World> {
 
 /// Checks that rules resume after a shard had no quorum for five minutes, and that no alert resolves in Alertmanager
 /// meanwhile. Requires a single-threaded runtime with paused time.
-pub async fn without_a_shard(seed: u64) -> Outcome {
-    let world = calm(seed).await;
+pub async fn without_a_shard(seed: u64) -> SimOutcome {
+    let world = healthy_cluster(seed).await;
     let mut clients = rules::clients(&world);
     let began = Instant::now();
     while world.receivers.firing(&world).is_empty() && began.elapsed() < OUTAGE {
         tokio::time::sleep(IN_FLIGHT).await;
     }
     let shard = world.groups().into_iter().find(|group| shard_of_group(*group).is_some());
-    world.network.silence(shard);
+    world.network.isolate(shard);
     tokio::time::sleep(IN_FLIGHT).await;
     let firing = world.receivers.firing(&world);
     if firing.is_empty() {
@@ -163,7 +163,7 @@ pub async fn without_a_shard(seed: u64) -> Outcome {
     if !firing.is_subset(&known) {
         world.violated("told", format!("{firing:?} fired, but Alertmanagers have only {known:?}"));
     }
-    world.network.silence(None);
+    world.network.isolate(None);
     clients.extend(workload::start(&world));
     invariants::liveness::check(&world).await;
     end(&world, clients).await
@@ -171,12 +171,12 @@ pub async fn without_a_shard(seed: u64) -> Outcome {
 
 /// Checks that the cluster serves clients while meta's replicas cannot reach each other. Requires a single-threaded
 /// runtime with paused time.
-pub async fn without_meta(seed: u64) -> Outcome {
-    let world = calm(seed).await;
+pub async fn without_meta(seed: u64) -> SimOutcome {
+    let world = healthy_cluster(seed).await;
     let mut clients = workload::start(&world);
     clients.extend(rules::clients(&world));
     invariants::liveness::check(&world).await;
-    world.network.silence(Some(META));
+    world.network.isolate(Some(META));
     tokio::time::sleep(Duration::from_secs(30)).await;
     if let Some(running) = world.running(1)
         && running.meta.barrier().await.is_ok()
@@ -188,15 +188,15 @@ pub async fn without_meta(seed: u64) -> Outcome {
     if world.outcome().reads == reads {
         world.violated("liveness", "no read succeeds while meta is unavailable".into());
     }
-    world.network.silence(None);
+    world.network.isolate(None);
     end(&world, clients).await
 }
 
 /// Returns a tenant's peak bucket usage in bytes on the third and fifth day, with a retention of two hours (`expires`)
 /// or unlimited. Requires a single-threaded runtime with paused time.
-pub async fn sizes_over_days(expires: bool) -> (Outcome, [u64; 2]) {
-    let seed = (1..).find(|seed| expiring::is_in(*seed) == expires && !world::has_compared_clocks(*seed));
-    let world = calm(seed.unwrap_or_default()).await;
+pub async fn sizes_over_days(expires: bool) -> (SimOutcome, [u64; 2]) {
+    let seed = (1..).find(|seed| expiring::is_enabled(*seed) == expires && !world::has_compared_clocks(*seed));
+    let world = healthy_cluster(seed.unwrap_or_default()).await;
     let client = tokio::spawn(expiring::run(world.clone()));
     let mut sizes = [0; 2];
     let began = world.now_ms();
@@ -213,7 +213,7 @@ pub async fn sizes_over_days(expires: bool) -> (Outcome, [u64; 2]) {
 }
 
 /// Stops the clients and runs the final checks.
-async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> Outcome {
+async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> SimOutcome {
     world.stop();
     for task in tasks {
         // A task that panicked has already printed its message.
@@ -224,14 +224,14 @@ async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> Outcome {
 }
 
 /// Runs one seed. Requires a single-threaded runtime with paused time.
-pub async fn run(options: Options) -> Outcome {
-    rng::fix(options.seed);
+pub async fn run(options: Options) -> SimOutcome {
+    rng::seed_thread(options.seed);
     let world = world::World::new(options);
     world.begin().await;
     let mut tasks = workload::start(&world);
     tasks.push(tokio::spawn(operator::run(world.clone())));
     tasks.push(tokio::spawn(operator::reshard(world.clone())));
-    tasks.push(tokio::spawn(faults::lulls(world.clone())));
+    tasks.push(tokio::spawn(faults::idle_periods(world.clone())));
     tasks.extend(rules::clients(&world));
     if world.has_expiring {
         tasks.push(tokio::spawn(expiring::run(world.clone())));

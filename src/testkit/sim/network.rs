@@ -24,26 +24,26 @@ use tonic::codegen::{Service as _, StdError, http};
 
 use super::Planted;
 use super::world::World;
-use crate::api::grpc::Service;
+use crate::api::grpc::PeerService;
 use crate::env::{Rng, SeededRng};
 use crate::model::NodeId;
-use crate::peers::Carry;
+use crate::peers::SimulatedHandler;
 use crate::proto::v1::RaftMessage;
 use crate::proto::v1::peer_server::PeerServer;
-use crate::raft::{GroupId, Host, RaftError, Ways, leader_of, promise_of};
+use crate::raft::{GroupId, Host, RaftError, SimulatedTransport, leader_of, vote_of};
 
-const SILENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The loss rate and latency of all links.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Weather {
+pub(super) struct LinkQuality {
     /// Lost messages per thousand.
     pub(super) lost: u64,
     /// The minimum and maximum delay in microseconds.
     pub(super) delay_us: (u64, u64),
 }
 
-pub(super) const CALM: Weather = Weather { lost: 0, delay_us: (100, 1_000) };
+pub(super) const HEALTHY_LINKS: LinkQuality = LinkQuality { lost: 0, delay_us: (100, 1_000) };
 
 pub(super) struct Network {
     rng: SeededRng,
@@ -51,11 +51,11 @@ pub(super) struct Network {
 }
 
 struct State {
-    weather: Weather,
+    quality: LinkQuality,
     /// Cut links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
     /// All Raft messages of this group are dropped.
-    silenced: Option<GroupId>,
+    isolated: Option<GroupId>,
     listeners: BTreeMap<u64, Listener>,
 }
 
@@ -63,18 +63,18 @@ struct State {
 #[derive(Clone)]
 pub(super) struct Listener {
     pub(super) host: Host,
-    pub(super) server: PeerServer<Service>,
+    pub(super) server: PeerServer<PeerService>,
     pub(super) alive: Arc<AtomicBool>,
 }
 
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
-        let state = State { weather: CALM, cut: BTreeSet::new(), silenced: None, listeners: BTreeMap::new() };
+        let state = State { quality: HEALTHY_LINKS, cut: BTreeSet::new(), isolated: None, listeners: BTreeMap::new() };
         Self { rng: SeededRng::new(seed), state: Mutex::new(state) }
     }
 
-    pub(super) fn set_weather(&self, weather: Weather) {
-        self.state.lock().weather = weather;
+    pub(super) fn set_quality(&self, quality: LinkQuality) {
+        self.state.lock().quality = quality;
     }
 
     pub(super) fn cut(&self, links: impl IntoIterator<Item = (u64, u64)>) {
@@ -82,8 +82,8 @@ impl Network {
     }
 
     /// Drops all messages between the replicas of `group`; `None` restores delivery.
-    pub(super) fn silence(&self, group: Option<GroupId>) {
-        self.state.lock().silenced = group;
+    pub(super) fn isolate(&self, group: Option<GroupId>) {
+        self.state.lock().isolated = group;
     }
 
     pub(super) fn heal(&self) {
@@ -103,12 +103,12 @@ impl Network {
     }
 
     /// Waits for a message's transit time and returns whether it arrives.
-    async fn carry(&self, from: u64, to: u64) -> bool {
+    async fn transmit(&self, from: u64, to: u64) -> bool {
         let (lost, delay) = {
             let state = self.state.lock();
-            let Weather { lost, delay_us: (least, most) } = state.weather;
+            let LinkQuality { lost, delay_us: (min, max) } = state.quality;
             let lost = state.cut.contains(&(from, to)) || self.rng.below(1000) < lost;
-            (lost, least + self.rng.below(most - least + 1))
+            (lost, min + self.rng.below(max - min + 1))
         };
         if lost {
             return false;
@@ -133,13 +133,13 @@ impl Port {
     }
 
     /// Called before sending: may pause the process, then waits for any pause to end.
-    pub(super) async fn stand_still(&self) {
-        super::faults::paused(&self.world, self.node);
-        self.world.nodes[&self.node].stand_still().await;
+    pub(super) async fn wait_while_paused(&self) {
+        super::faults::maybe_pause(&self.world, self.node);
+        self.world.nodes[&self.node].wait_while_paused().await;
     }
 
     /// Sends a request to another node. Returns `Err` if no response arrives.
-    fn ask<T: Send + 'static>(
+    fn send_request<T: Send + 'static>(
         &self,
         to: u64,
         work: impl FnOnce(Listener) -> BoxFuture<'static, T> + Send + 'static,
@@ -147,25 +147,25 @@ impl Port {
         let (world, from, alive) = (Arc::clone(&self.world), self.node, Arc::clone(&self.alive));
         let port = self.clone();
         async move {
-            port.stand_still().await;
-            if !alive.load(Ordering::Relaxed) || !world.network.carry(from, to).await {
-                tokio::time::sleep(SILENCE).await;
+            port.wait_while_paused().await;
+            if !alive.load(Ordering::Relaxed) || !world.network.transmit(from, to).await {
+                tokio::time::sleep(RESPONSE_TIMEOUT).await;
                 return Err("node is unreachable".to_owned());
             }
             let Some(listener) = world.network.listener(to) else { return Err("node is down".to_owned()) };
-            let (tell, told) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let listens = Arc::clone(&listener.alive);
             tokio::spawn(async move {
-                world.nodes[&to].stand_still().await;
-                let answer = work(listener).await;
-                world.nodes[&to].stand_still().await;
-                if listens.load(Ordering::Relaxed) && world.network.carry(to, from).await {
+                world.nodes[&to].wait_while_paused().await;
+                let response = work(listener).await;
+                world.nodes[&to].wait_while_paused().await;
+                if listens.load(Ordering::Relaxed) && world.network.transmit(to, from).await {
                     // The sender may have stopped waiting.
-                    drop(tell.send(answer));
+                    drop(sender.send(response));
                 }
             });
-            match tokio::time::timeout(SILENCE, told).await {
-                Ok(Ok(answer)) => Ok(answer),
+            match tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await {
+                Ok(Ok(response)) => Ok(response),
                 Ok(Err(_)) | Err(_) => Err("response was lost".to_owned()),
             }
         }
@@ -173,7 +173,7 @@ impl Port {
     }
 
     /// Returns a transport that delivers gRPC requests to the servers of other nodes.
-    pub(super) fn carry(&self) -> Carry {
+    pub(super) fn transport(&self) -> SimulatedHandler {
         let port = self.clone();
         Arc::new(move |to, request| {
             // A response, even a streamed one, arrives completely or not at all.
@@ -184,20 +184,20 @@ impl Port {
                 }
                 .boxed()
             };
-            let asked = port.ask(to.0, work);
-            let answered = asked.map(|answer| match answer {
-                Ok(answered) => answered,
-                Err(why) => Err(StdError::from(Status::unavailable(why))),
+            let pending = port.send_request(to.0, work);
+            let result = pending.map(|response| match response {
+                Ok(result) => result,
+                Err(reason) => Err(StdError::from(Status::unavailable(reason))),
             });
-            answered.boxed()
+            result.boxed()
         })
     }
 }
 
-impl Ways for Port {
+impl SimulatedTransport for Port {
     fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>> {
         let (world, group, replica) = (Arc::clone(&self.world), message.group, message.to);
-        if world.network.state.lock().silenced == Some(GroupId(group)) {
+        if world.network.state.lock().isolated == Some(GroupId(group)) {
             return async { Err("group is isolated".to_owned()) }.boxed();
         }
         if self.alive.load(Ordering::Relaxed) {
@@ -208,19 +208,19 @@ impl Ways for Port {
         }
         let work = move |listener: Listener| {
             async move {
-                let question = message.body.clone();
-                let answer = listener.host.deliver(message).await.map_err(|e| e.to_string())?;
-                if let Some((promise, granted)) = promise_of(&question, &answer.body) {
-                    world.promises.lock().made(&world, group, replica, promise);
+                let request = message.body.clone();
+                let response = listener.host.deliver(message).await.map_err(|e| e.to_string())?;
+                if let Some((promise, granted)) = vote_of(&request, &response.body) {
+                    world.promises.lock().record(&world, group, replica, promise);
                     if granted {
-                        super::faults::aimed(&world, to.0, 5, "after a vote");
+                        super::faults::maybe_crash(&world, to.0, 5, "after a vote");
                     }
                 }
-                Ok(answer)
+                Ok(response)
             }
             .boxed()
         };
-        self.ask(to.0, work).map(Result::flatten).boxed()
+        self.send_request(to.0, work).map(Result::flatten).boxed()
     }
 
     fn snapshot(&self, to: NodeId, head: RaftMessage, body: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>> {
@@ -230,14 +230,14 @@ impl Ways for Port {
             let installed = async move { listener.host.install_body(head, move |out| out.write_all(&body)).await };
             installed.map(|done| done.map_err(|e| e.to_string())).boxed()
         };
-        self.ask(to.0, work).map(Result::flatten).boxed()
+        self.send_request(to.0, work).map(Result::flatten).boxed()
     }
 
-    fn standings(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
+    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
         if self.world.planted(Planted::SkippedReadIndex) {
             return async { Err("request skipped".to_owned()) }.boxed();
         }
-        self.ask(to.0, move |listener: Listener| async move { listener.host.standings(groups) }.boxed())
+        self.send_request(to.0, move |listener: Listener| async move { listener.host.replica_statuses(groups) }.boxed())
     }
 
     fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
@@ -248,11 +248,13 @@ impl Ways for Port {
         let work = move |listener: Listener| {
             async move {
                 let none = || RaftError::NoSuchGroup { group, reason: "is not here".into() };
-                listener.host.group(group).ok_or_else(none)?.lead_read_index().await
+                listener.host.group(group).ok_or_else(none)?.leader_read_index().await
             }
             .boxed()
         };
-        let asked = self.ask(to.0, work);
-        asked.map(move |answer| answer.map_err(|reason| RaftError::Unavailable { group, reason }).flatten()).boxed()
+        let pending = self.send_request(to.0, work);
+        pending
+            .map(move |response| response.map_err(|reason| RaftError::Unavailable { group, reason }).flatten())
+            .boxed()
     }
 }

@@ -23,43 +23,43 @@ use super::network::{Listener, Port};
 use super::planted::flush_again;
 use super::world::{DISK_US, World};
 use super::{Planted, bucket, rules};
-use crate::alerting::work::Tools;
+use crate::alerting::work::RulerContext;
 use crate::api::grpc;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{self, Leases, META};
 use crate::model::NodeId;
-use crate::node::identity::Identity;
-use crate::node::parts::{Metrics, Parts};
+use crate::node::identity::NodeIdentity;
+use crate::node::parts::{Components, Metrics};
 use crate::peers::{self, Peers};
 use crate::query::Queries;
 use crate::raft::{Bootstrap, Host, HostOptions, Router};
 use crate::store::Tables;
 
 /// The time limit for stopping the tasks of a dead process.
-const BURIAL: Duration = Duration::from_secs(60);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process with nothing to write may keep running after a power loss.
-const POWER_CHECK: Duration = Duration::from_millis(100);
+const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The delay before the first bucket sweep, and the interval between sweeps.
-const SWEEPS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(5));
+const SWEEP_DELAYS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(5));
 /// The catalog copier's minimum and maximum back-off after a failure.
-const COPIER_WAITS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// The state that survives a process.
 pub(super) struct Node {
     pub(super) disk: SimDisk,
     pub(super) clock: Arc<SimClock>,
-    pub(super) slowness_us: Arc<AtomicU64>,
+    pub(super) latency_us: Arc<AtomicU64>,
     /// The process is paused until this time.
-    still_until: Arc<Mutex<Instant>>,
-    pub(super) running: Mutex<Option<Running>>,
+    paused_until: Arc<Mutex<Instant>>,
+    pub(super) running: Mutex<Option<SimProcess>>,
     rng: SeededRng,
     incarnations: AtomicU64,
 }
 
 /// One running incarnation of a node.
 #[derive(Clone)]
-pub(super) struct Running {
+pub(super) struct SimProcess {
     pub(super) alive: Arc<AtomicBool>,
     pub(super) host: Host,
     pub(super) meta: meta::Client,
@@ -67,19 +67,19 @@ pub(super) struct Running {
     pub(super) ingest: Arc<Ingest>,
     pub(super) queries: Arc<Queries>,
     /// The rule evaluation components, in seeds that have rules.
-    pub(super) rules: Option<Arc<Tools>>,
+    pub(super) rules: Option<Arc<RulerContext>>,
     /// The number of quiesced groups.
-    pub(super) silent: Gauge,
+    pub(super) quiesced: Gauge,
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
 
 impl Node {
-    pub(super) fn new(seed: u64, slowness_us: u64, clock: SimClock) -> Self {
+    pub(super) fn new(seed: u64, latency_us: u64, clock: SimClock) -> Self {
         Self {
             disk: SimDisk::new(seed),
             clock: Arc::new(clock),
-            slowness_us: Arc::new(AtomicU64::new(slowness_us)),
-            still_until: Arc::new(Mutex::new(Instant::now())),
+            latency_us: Arc::new(AtomicU64::new(latency_us)),
+            paused_until: Arc::new(Mutex::new(Instant::now())),
             running: Mutex::default(),
             rng: SeededRng::new(!seed),
             incarnations: AtomicU64::new(0),
@@ -88,12 +88,12 @@ impl Node {
 
     /// Restores normal disk latency and ends any pause.
     pub(super) fn heal(&self) {
-        self.slowness_us.store(DISK_US, Ordering::Relaxed);
-        *self.still_until.lock() = Instant::now();
+        self.latency_us.store(DISK_US, Ordering::Relaxed);
+        *self.paused_until.lock() = Instant::now();
     }
 
-    pub(super) async fn stand_still(&self) {
-        let until = *self.still_until.lock();
+    pub(super) async fn wait_while_paused(&self) {
+        let until = *self.paused_until.lock();
         if until > Instant::now() {
             tokio::time::sleep_until(until).await;
         }
@@ -103,10 +103,10 @@ impl Node {
 impl World {
     /// Pauses a node's process: it sends no messages and completes no disk operations.
     pub(super) fn pause(&self, id: u64, time: Duration) {
-        if !self.is_calm() {
+        if !self.is_healed() {
             self.trace.event(|| format!("node {id} is paused for {} ms", time.as_millis()));
             self.count("process paused");
-            *self.nodes[&id].still_until.lock() = Instant::now() + time;
+            *self.nodes[&id].paused_until.lock() = Instant::now() + time;
         }
     }
 
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    async fn open(self: &Arc<Self>, id: u64, alive: Arc<AtomicBool>) -> anyhow::Result<Running> {
+    async fn open(self: &Arc<Self>, id: u64, alive: Arc<AtomicBool>) -> anyhow::Result<SimProcess> {
         let (node, metrics) = (&self.nodes[&id], Metrics::register(&mut Registry::default()));
         let incarnation = node.incarnations.fetch_add(1, Ordering::Relaxed);
         let port = Port { world: self.clone(), node: id, incarnation, alive: alive.clone() };
@@ -145,10 +145,10 @@ impl World {
             disk: node.disk.clone(),
             alive: alive.clone(),
             rng: Arc::new(SeededRng::new(node.rng.next_u64())),
-            slowness_us: node.slowness_us.clone(),
-            still_until: node.still_until.clone(),
+            latency_us: node.latency_us.clone(),
+            paused_until: node.paused_until.clone(),
             planted: self.options.planted,
-            owed: Arc::default(),
+            deferred_sync: Arc::default(),
         };
         let options = HostOptions {
             segment_bytes: 16 << 10,
@@ -166,7 +166,7 @@ impl World {
         };
         let host = Host::open_with_router(options, Arc::new(disk), clock.clone(), rng, raft, router).await?;
         for group in &host.stored_groups() {
-            self.promises.lock().found(self, *group, host.stored_replica(*group), host.stored_vote(*group));
+            self.promises.lock().check_recovered(self, *group, host.stored_replica(*group), host.stored_vote(*group));
         }
         let built = self.build(id, host.clone(), port, metrics, (clock, cluster_clock)).await;
         if built.is_err() {
@@ -184,21 +184,21 @@ impl World {
         port: Port,
         metrics: Metrics,
         (clock, cluster_clock): (Arc<dyn Clock>, Option<Arc<ClusterClock>>),
-    ) -> anyhow::Result<Running> {
-        let (alive, peers) = (port.alive.clone(), Peers::simulated(port.carry()));
+    ) -> anyhow::Result<SimProcess> {
+        let (alive, peers) = (port.alive.clone(), Peers::simulated(port.transport()));
         peers.identify(peers::Identity { cluster: founding::CLUSTER.to_string(), node: NodeId(id) });
-        let (machine, views) = meta::Machine::new();
-        let founders = Bootstrap::Members { replica: founding::meta_replica(id), members: founding::founders() };
-        let bootstrap = if host.stored_replica(META).is_some() { Bootstrap::Resume } else { founders };
+        let (machine, views) = meta::MetaMachine::new();
+        let initial = Bootstrap::Members { replica: founding::meta_replica(id), members: founding::initial_members() };
+        let bootstrap = if host.stored_replica(META).is_some() { Bootstrap::Resume } else { initial };
         let group = host.start_group(META, Box::new(machine), bootstrap).await?;
         let meta = meta::Client { group, views, peers: peers.clone(), clock: clock.clone() };
         let (bucket, leases) = (bucket::of_process(self, alive.clone()), Leases::new(NodeId(id), meta.clone()));
-        let silent = metrics.raft.quiet_groups.clone();
-        let parts = Parts {
+        let quiesced = metrics.raft.quiet_groups.clone();
+        let parts = Components {
             config: self.config.clone(),
             clock,
             host: host.clone(),
-            me: Identity::new(founding::CLUSTER.to_string(), NodeId(id), founding::meta_replica(id), String::new()),
+            me: NodeIdentity::new(founding::CLUSTER.to_string(), NodeId(id), founding::meta_replica(id), String::new()),
             roles: Arc::default(),
             tables: Arc::new(Tables::new(bucket.clone(), metrics.store.clone())),
             bucket: bucket.clone(),
@@ -208,16 +208,16 @@ impl World {
             alerting: Default::default(),
             metrics,
         };
-        let service = grpc::Service { peers, host: host.clone(), meta: meta.clone(), roles: parts.roles.clone() };
+        let service = grpc::PeerService { peers, host: host.clone(), meta: meta.clone(), roles: parts.roles.clone() };
         self.network.plug_in(id, Listener { host: host.clone(), server: service.server(), alive: alive.clone() });
         let mut tasks = JoinSet::new();
         tasks.spawn(leases.run());
         if let Some(clock) = cluster_clock {
-            parts.compare_clocks(clock, &mut tasks);
+            parts.start_clock_sync(clock, &mut tasks);
         }
         let shards = parts.start_shards(&mut tasks).await?;
         let mut copier = parts.copier();
-        copier.waits = COPIER_WAITS;
+        copier.backoff = COPIER_BACKOFF;
         tasks.spawn(copier.run());
         let ingest = Arc::new(parts.ingest(shards.clone()));
         tasks.spawn(ingest.flusher.clone().run(parts.config.flush.check_interval));
@@ -228,22 +228,32 @@ impl World {
         let _ = parts.roles.set(grpc::Roles { ingest: ingest.clone(), heads, queries: queries.clone() });
         let with = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &parts, with, &mut tasks)).transpose()?;
-        host.take_leads(true);
+        host.set_accepts_leadership(true);
         tasks.spawn(Arc::new(parts.compactor()).run());
         let mut sweeper = parts.sweeper();
-        sweeper.waits = SWEEPS;
+        sweeper.delays = SWEEP_DELAYS;
         tasks.spawn(sweeper.run());
         if self.planted(Planted::DuplicateFlush) {
             tasks.spawn(flush_again(ingest.flusher.clone()));
         }
-        Ok(Running { alive, host, meta, shards, ingest, queries, rules, silent, tasks: Arc::new(Mutex::new(tasks)) })
+        Ok(SimProcess {
+            alive,
+            host,
+            meta,
+            shards,
+            ingest,
+            queries,
+            rules,
+            quiesced,
+            tasks: Arc::new(Mutex::new(tasks)),
+        })
     }
 
     /// Kills a node's process, with a power loss if `power` is set, and restarts it after `down`.
-    pub(super) fn crash(self: &Arc<Self>, id: u64, power: bool, down: Duration, why: &str) {
+    pub(super) fn crash(self: &Arc<Self>, id: u64, power: bool, down: Duration, reason: &str) {
         let node = &self.nodes[&id];
         let Some(running) = node.running.lock().take() else { return };
-        self.trace.event(|| format!("node {id} {}: {why}", if power { "loses power" } else { "is killed" }));
+        self.trace.event(|| format!("node {id} {}: {reason}", if power { "loses power" } else { "is killed" }));
         running.alive.store(false, Ordering::Relaxed);
         self.network.unplug(id);
         if power {
@@ -254,12 +264,12 @@ impl World {
         running.tasks.lock().abort_all();
         let world = self.clone();
         tokio::spawn(async move {
-            if tokio::time::timeout(BURIAL, running.host.shutdown()).await.is_err() {
+            if tokio::time::timeout(SHUTDOWN_TIMEOUT, running.host.shutdown()).await.is_err() {
                 world.violated("nodes_stay_up", format!("node {id} does not shut down after its disk failed"));
             }
             drop(running);
             tokio::time::sleep(down).await;
-            if !world.is_calm() && world.rng.below(4) == 0 {
+            if !world.is_healed() && world.rng.below(4) == 0 {
                 world.nodes[&id].disk.crash_at(1 + world.rng.below(30));
             }
             world.start(id).await;
@@ -269,24 +279,24 @@ impl World {
 
 /// Crashes a process whose log has failed, as `node` does; only a disk failure is a valid cause. Also polls the disk,
 /// because the log does not detect a power loss during a write to another file.
-async fn watch(world: Arc<World>, id: u64, running: Running) {
+async fn watch(world: Arc<World>, id: u64, running: SimProcess) {
     let (host, alive) = (running.host.clone(), running.alive.clone());
     drop(running);
-    let went = async {
+    let power_lost = async {
         while !world.nodes[&id].disk.is_down() {
-            tokio::time::sleep(POWER_CHECK).await;
+            tokio::time::sleep(POWER_CHECK_INTERVAL).await;
         }
     };
     let reason = tokio::select! {
         reason = host.fatal() => reason.to_string(),
-        () = went => "power lost".to_owned(),
+        () = power_lost => "power lost".to_owned(),
     };
     drop(host);
     if alive.load(Ordering::Relaxed) {
         if !world.nodes[&id].disk.is_down() {
             world.violated("nodes_stay_up", format!("node {id} failed: {reason}"));
         }
-        let down = world.draw(Duration::from_secs(2));
+        let down = world.random_duration(Duration::from_secs(2));
         world.crash(id, true, down, "disk failed");
     }
 }

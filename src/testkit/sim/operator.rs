@@ -6,21 +6,21 @@ use std::time::Duration;
 use super::world::{NODES, REPLICAS, World};
 use crate::env::{Rng, SeededRng};
 use crate::meta::placement::place_epoch;
-use crate::meta::{Answer, Command};
+use crate::meta::{Command, MetaReply};
 use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, ReplicaId};
 
-const LOOK: Duration = Duration::from_millis(200);
-const PATIENCE: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Moves replicas until the fault phase ends.
 pub(super) async fn run(world: Arc<World>) {
     // Seeds move replicas never, rarely or often.
-    let often = [0, 40, 8][world.rng.below(3) as usize];
-    while often > 0 && !world.is_calm() {
-        tokio::time::sleep(LOOK).await;
+    let one_in = [0, 40, 8][world.rng.below(3) as usize];
+    while one_in > 0 && !world.is_healed() {
+        tokio::time::sleep(POLL_INTERVAL).await;
         for group in world.groups() {
-            if world.rng.below(often) == 0 {
+            if world.rng.below(one_in) == 0 {
                 move_one(&world, group).await;
             }
         }
@@ -39,7 +39,7 @@ async fn move_one(world: &World, group: GroupId) {
     placement.preferred = placement.preferred.filter(|preferred| *preferred != from);
     placement.replicas.insert(ReplicaId(world.rng.next_u64()), NodeId(*to));
     let place = Command::Place { changes: vec![(group, placement)], based_on: state.applied };
-    if let Ok(Ok(Answer::Done)) = tokio::time::timeout(PATIENCE, running.meta.propose(place)).await {
+    if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, running.meta.propose(place)).await {
         world.trace.event(|| format!("group {group}: replica {from} is reassigned to node {to}"));
         world.count("replica moved");
     }
@@ -49,7 +49,7 @@ async fn move_one(world: &World, group: GroupId) {
 pub(super) async fn reshard(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0xE70C);
     let reshards = rng.below(4) == 0;
-    while reshards && !world.is_calm() {
+    while reshards && !world.is_healed() {
         tokio::time::sleep(Duration::from_millis(500 + rng.below(20_000))).await;
         let Some(running) = world.running(1 + rng.below(NODES)) else { continue };
         let state = running.meta.views.current();
@@ -57,7 +57,7 @@ pub(super) async fn reshard(world: Arc<World>) {
         let shards = place_epoch(&state, epoch, 1 + rng.below(3) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
         let n = shards.len();
         let begun = running.meta.propose(Command::Reshard { epoch, shards });
-        if let Ok(Ok(Answer::Done)) = tokio::time::timeout(PATIENCE, begun).await {
+        if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, begun).await {
             world.trace.event(|| format!("epoch {epoch} begins with {n} shards"));
             world.count("epoch begun");
         }

@@ -9,26 +9,26 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::alerting::GroupKey;
-use crate::alerting::command::{Base, Decide};
-use crate::alerting::state::{Position, RuleGroup, RuleState};
-use crate::alerting::work::Tools;
+use crate::alerting::command::{Decide, DecisionBase};
+use crate::alerting::state::{RuleGroup, RuleState, StepPosition};
+use crate::alerting::work::RulerContext;
 use crate::ingest::flush::Flusher;
 use crate::ingest::flush_block::build;
 use crate::ingest::ingester::Shard;
 use crate::meta::upgrade::{directory_for, schema_for};
 use crate::meta::{Command, Commit};
 use crate::model::BlockName;
-use crate::store::layout::app_of;
+use crate::store::layout::flush_app_id;
 
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Added to the sequence numbers of duplicate flushes.
-const OWN: u64 = 1 << 20;
+const SEQUENCE_OFFSET: u64 = 1 << 20;
 
 /// Flushes a shard's closed windows again whenever this node becomes its leader. Runs until dropped.
 pub(super) async fn flush_again(flusher: Arc<Flusher>) {
     let mut led = BTreeSet::new();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let leads: BTreeSet<_> = flusher.shards.all().iter().filter(|s| s.group.is_leader()).map(|s| s.id).collect();
         for shard in flusher.shards.all().iter().filter(|s| leads.contains(&s.id) && !led.contains(&s.id)) {
             flush_shard(&flusher, shard).await;
@@ -40,11 +40,11 @@ pub(super) async fn flush_again(flusher: Arc<Flusher>) {
 async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     let closed = shard.state.read().ledger.closed.clone();
     for window in closed {
-        let (now, number) = (flusher.clock.now_ms(), OWN + window.sequence);
+        let (now, number) = (flusher.clock.now_ms(), SEQUENCE_OFFSET + window.sequence);
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, number);
         let snapshot = shard.state.read().head.window_series(window.start, window.generation);
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
-        let mut commit = Commit::new(app_of(shard.epoch, shard.id) + "-again", number, now, now, schema);
+        let mut commit = Commit::new(flush_app_id(shard.epoch, shard.id) + "-again", number, now, now, schema);
         for block in build(snapshot, name, shard.id, shard.epoch, window, now).ok()? {
             let dir = directory_for(&flusher.meta, &commit.schema, &block.tenant).await.ok()?;
             for (add, bytes) in &block.files {
@@ -59,21 +59,21 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
 }
 
 /// Evaluates a group like `alerting::work`, but without rewriting the last decision.
-pub(super) fn forgetful_work(tools: Arc<Tools>, key: GroupKey) -> BoxFuture<'static, ()> {
+pub(super) fn forgetful_work(tools: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
-        while let Some((group, rules)) = tools.begin(&key).await {
-            tools.go_on(&key, group, &rules).await;
+        while let Some((group, rules)) = tools.load_group(&key).await {
+            tools.evaluate_from(&key, group, &rules).await;
         }
     }
     .boxed()
 }
 
 /// Evaluates locally the next step of every group that is due.
-async fn evaluated(tools: &Tools) -> Vec<(GroupKey, Arc<RuleGroup>, Position, Vec<RuleState>)> {
+async fn evaluated(tools: &RulerContext) -> Vec<(GroupKey, Arc<RuleGroup>, StepPosition, Vec<RuleState>)> {
     let keys: Vec<GroupKey> = tools.client.state.read().groups.keys().cloned().collect();
     let mut all = Vec::new();
     for key in keys {
-        let Some((group, rules)) = tools.begin(&key).await else { continue };
+        let Some((group, rules)) = tools.load_group(&key).await else { continue };
         let Some(at) = group.next(&key).filter(|at| at.slot <= tools.clock.now_ms()) else { continue };
         if let Ok(results) = tools.evaluator.step(&key, &group, &rules, at).await {
             all.push((key, group, at, results));
@@ -83,23 +83,23 @@ async fn evaluated(tools: &Tools) -> Vec<(GroupKey, Arc<RuleGroup>, Position, Ve
 }
 
 /// Writes results before they are decided.
-pub(super) async fn write_early(tools: Arc<Tools>) {
+pub(super) async fn write_early(tools: Arc<RulerContext>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for (key, group, at, results) in evaluated(&tools).await {
-            tools.writer.write(&key, &group.decided(at, results), at).await;
+            tools.writer.write(&key, &group.with_decision(at, results), at).await;
         }
     }
 }
 
 /// Proposes results that mark a series stale although it is still produced.
-pub(super) async fn end_living_series(tools: Arc<Tools>) {
+pub(super) async fn end_living_series(tools: Arc<RulerContext>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for (key, group, at, mut results) in evaluated(&tools).await {
             let living = results.iter().flat_map(|rule| &rule.series).map(|(labels, _)| labels.clone()).next();
             results[0].ended.extend(living);
-            let base = Base { key, version: group.version, position: group.position };
+            let base = DecisionBase { key, version: group.version, position: group.position };
             // The invariants see an accepted proposal in the state.
             drop(tools.client.propose(&Decide::new(base, &group, at, &results)).await);
         }

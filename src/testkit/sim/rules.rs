@@ -18,14 +18,14 @@ use tokio::time::Instant;
 use super::Planted;
 use super::network::Port;
 use super::planted::{end_living_series, forgetful_work, write_early};
-use super::workload::PATIENCE;
+use super::workload::REQUEST_TIMEOUT;
 use super::world::{NODES, World};
 use crate::alerting::command::SetFiles;
-use crate::alerting::definition::Defaults;
-use crate::alerting::evaluation::Ask;
-use crate::alerting::notify::http::{Post, Unsent};
-use crate::alerting::notify::shown_time;
-use crate::alerting::work::{Tools, work};
+use crate::alerting::definition::GroupDefaults;
+use crate::alerting::evaluation::RuleQuerier;
+use crate::alerting::notify::format_timestamp;
+use crate::alerting::notify::http::{DeliveryError, PostAlerts};
+use crate::alerting::work::{RulerContext, run_group};
 use crate::alerting::{Definition, GroupKey, Origin, Ruler};
 use crate::config::Alerting;
 use crate::config::alerting::{Alertmanagers, StaticConfig};
@@ -34,7 +34,7 @@ use crate::ingest::exposition::push;
 use crate::ingest::outcome::Rejections;
 use crate::ingest::{Ingest, Shards};
 use crate::model::{Batch, Labels, NodeId, SampleRow, TenantId};
-use crate::node::parts::Parts;
+use crate::node::parts::Components;
 use crate::promql::ast::Ast;
 use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::error::Error as EvalError;
@@ -42,9 +42,9 @@ use crate::promql::exec::result::QueryValue;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::source::Source;
 use crate::promql::{ParseOptions, parse};
-use crate::query::batch::{Timed, settled};
+use crate::query::batch::{TimedResult, definitive_result};
 use crate::query::leaf::TenantSource;
-use crate::query::{Job, Queries, QueryBatch, QueryError, QueryKind, QueryRequest};
+use crate::query::{Queries, QueryBatch, QueryError, QueryJob, QueryKind, QueryRequest};
 use crate::rules::file::{FileOptions, read};
 
 /// Covers late input, a series that moves between rules, dependent rules, and alerts that fire and resolve.
@@ -71,11 +71,11 @@ const WRITERS: u64 = 3;
 const PHASE_MS: i64 = 5_000;
 /// The maximum lateness of input samples, in milliseconds.
 const LATE_MS: u64 = 2_000;
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The part size in seeds that split decisions; small enough to split most of them.
 const PART_BYTES: usize = 64;
 /// The time limit for some node to accept the rules, faults included.
-const TAKEN_WITHIN: Duration = Duration::from_secs(600);
+const DEFINE_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) const ALERTMANAGERS: [&str; 2] = ["first", "second"];
 
@@ -85,43 +85,43 @@ pub(super) fn tenant() -> TenantId {
 }
 
 /// The `startsAt` and `endsAt` that an Alertmanager last received for an alert.
-pub(super) type Told = (String, String);
+pub(super) type ReceivedAlert = (String, String);
 
 /// The simulated Alertmanagers: for each, its alerts by label set and the end of its current outage.
-pub(super) struct Receivers {
-    pub(super) known: Mutex<BTreeMap<String, BTreeMap<String, Told>>>,
-    away: Mutex<BTreeMap<String, Instant>>,
+pub(super) struct SimAlertmanagers {
+    pub(super) known: Mutex<BTreeMap<String, BTreeMap<String, ReceivedAlert>>>,
+    down_until: Mutex<BTreeMap<String, Instant>>,
 }
 
-impl Default for Receivers {
+impl Default for SimAlertmanagers {
     fn default() -> Self {
         let known = ALERTMANAGERS.map(|name| (name.to_owned(), BTreeMap::new()));
-        Self { known: Mutex::new(known.into()), away: Mutex::default() }
+        Self { known: Mutex::new(known.into()), down_until: Mutex::default() }
     }
 }
 
-impl Receivers {
+impl SimAlertmanagers {
     pub(super) fn heal(&self) {
-        self.away.lock().clear();
+        self.down_until.lock().clear();
     }
 
     /// Returns the alerts that each Alertmanager considers firing.
     pub(super) fn firing(&self, world: &World) -> BTreeSet<(String, String)> {
-        let (known, now) = (self.known.lock(), shown_time(world.now_ms()));
-        let of = |name: &String, alerts: &BTreeMap<String, Told>| {
+        let (known, now) = (self.known.lock(), format_timestamp(world.now_ms()));
+        let of = |name: &String, alerts: &BTreeMap<String, ReceivedAlert>| {
             let firing = alerts.iter().filter(|(_, (_, ends))| *ends > now);
             firing.map(|(labels, _)| (name.clone(), labels.clone())).collect::<Vec<_>>()
         };
         known.iter().flat_map(|(name, alerts)| of(name, alerts)).collect()
     }
 
-    fn take(&self, address: &str, alerts: &[Value]) -> Result<(), Unsent> {
+    fn receive(&self, address: &str, alerts: &[Value]) -> Result<(), DeliveryError> {
         let name = address.trim_start_matches("http://").split('/').next().unwrap_or_default();
-        if self.away.lock().get(name).is_some_and(|until| *until > Instant::now()) {
-            return Err(Unsent::Failed("alertmanager is unavailable".into()));
+        if self.down_until.lock().get(name).is_some_and(|until| *until > Instant::now()) {
+            return Err(DeliveryError::Failed("alertmanager is unavailable".into()));
         }
         let mut known = self.known.lock();
-        let known = known.get_mut(name).ok_or_else(|| Unsent::Refused(format!("unknown address {address}")))?;
+        let known = known.get_mut(name).ok_or_else(|| DeliveryError::Refused(format!("unknown address {address}")))?;
         for alert in alerts {
             let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
             known.insert(alert["labels"].to_string(), (text("startsAt"), text("endsAt")));
@@ -139,15 +139,15 @@ pub(super) fn alerting() -> Alerting {
 }
 
 /// Returns a process's transport to the Alertmanagers.
-fn post(port: &Port) -> Post {
+fn post(port: &Port) -> PostAlerts {
     let port = port.clone();
     Arc::new(move |address, _, alerts| {
         let port = port.clone();
         async move {
-            port.stand_still().await;
+            port.wait_while_paused().await;
             match port.is_alive() {
-                true => port.world.receivers.take(&address, &alerts),
-                false => Err(Unsent::Failed("this process is dead".into())),
+                true => port.world.receivers.receive(&address, &alerts),
+                false => Err(DeliveryError::Failed("this process is dead".into())),
             }
         }
         .boxed()
@@ -155,17 +155,17 @@ fn post(port: &Port) -> Post {
 }
 
 /// Evaluates queries like `query`, but on the calling task, because a simulation has only one thread.
-struct OnTask(Arc<Queries>);
+struct InlineEvaluator(Arc<Queries>);
 
-impl OnTask {
+impl InlineEvaluator {
     fn source(&self, tenant: TenantId, text: String, times: Times) -> TenantSource {
-        let active = self.0.begin(Job { tenant, kind: QueryKind::Instant, text, times: Some(times) });
-        self.0.leaf.source(&active)
+        let active = self.0.begin(QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) });
+        self.0.querier.source(&active)
     }
 }
 
-impl Ask for OnTask {
-    fn one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
+impl RuleQuerier for InlineEvaluator {
+    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
         async move {
             let QueryRequest { tenant, text, times, .. } = request;
             let query = parse(&text, ParseOptions::default())?;
@@ -174,16 +174,16 @@ impl Ask for OnTask {
         .boxed()
     }
 
-    fn batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<Timed>>> {
+    fn query_batch(&self, batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
         async move {
             let QueryBatch { tenant, at, queries, .. } = batch;
-            let (times, mut answers) = (Times::Instant(at), Vec::new());
+            let (times, mut results) = (Times::Instant(at), Vec::new());
             let source = self.source(tenant, String::new(), times);
             for query in &queries {
-                let answer = settled(evaluate(&source, query, times).await);
-                answers.push(answer.map(|answer| (answer, Duration::ZERO)));
+                let result = definitive_result(evaluate(&source, query, times).await);
+                results.push(result.map(|result| (result, Duration::ZERO)));
             }
-            answers
+            results
         }
         .boxed()
     }
@@ -201,14 +201,14 @@ async fn evaluate(source: &TenantSource, query: &Ast, times: Times) -> Result<Qu
 /// Starts the ruler of a process.
 pub(super) fn start(
     port: &Port,
-    parts: &Parts,
+    parts: &Components,
     (ingest, queries, shards): (&Arc<Ingest>, &Arc<Queries>, Shards),
     tasks: &mut JoinSet<()>,
-) -> anyhow::Result<Arc<Tools>> {
+) -> anyhow::Result<Arc<RulerContext>> {
     let (world, id) = (&port.world, port.node);
     let observer = Arc::clone(world);
     parts.alerting.observe(Box::new(move |state| observer.decisions.lock().observe(&observer, id, state)));
-    let mut tools = parts.tools(ingest, Arc::new(OnTask(Arc::clone(queries))), &|_| Ok(post(port)))?;
+    let mut tools = parts.ruler_context(ingest, Arc::new(InlineEvaluator(Arc::clone(queries))), &|_| Ok(post(port)))?;
     if world.planted(Planted::SlotsByOwnClock) {
         tools.clock = world.nodes[&id].clock.clone();
     }
@@ -217,8 +217,8 @@ pub(super) fn start(
     }
     let tools = Arc::new(tools);
     tasks.spawn(Arc::clone(&tools.notifier).run());
-    let work = if world.planted(Planted::NotWrittenAgain) { forgetful_work } else { work };
-    tasks.spawn(Ruler { me: NodeId(id), tools: Arc::clone(&tools), shards, work }.run());
+    let work = if world.planted(Planted::NotWrittenAgain) { forgetful_work } else { run_group };
+    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&tools), shards, run_group: work }.run());
     if world.planted(Planted::WrittenBeforeDecided) {
         tasks.spawn(write_early(Arc::clone(&tools)));
     }
@@ -239,7 +239,7 @@ pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
 
 /// The rule file, as a node proposes it.
 fn files() -> Result<SetFiles, String> {
-    let defaults = Defaults { interval_ms: 1_000, query_offset_ms: 0 };
+    let defaults = GroupDefaults { interval_ms: 1_000, query_offset_ms: 0 };
     let groups = read(RULES, FileOptions::default()).map_err(|e| format!("{e:?}"))?.groups.into_iter();
     let group = |group: crate::rules::file::Group| {
         let (tenant, namespace, name) = (tenant(), "sim.yaml".to_owned(), group.name.clone());
@@ -252,20 +252,20 @@ fn files() -> Result<SetFiles, String> {
 async fn define(world: Arc<World>) {
     let files = match files() {
         Ok(files) => files,
-        Err(why) => return world.violated("rules_are_taken", why),
+        Err(reason) => return world.violated("rules_are_taken", reason),
     };
     let began = Instant::now();
     for id in (1..=NODES).cycle() {
         if let Some(tools) = world.running(id).and_then(|running| running.rules)
-            && let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, tools.client.propose(&files)).await
+            && let Ok(Ok(result)) = tokio::time::timeout(REQUEST_TIMEOUT, tools.client.propose(&files)).await
         {
-            world.trace.event(|| format!("rules are in force: {answer:?}"));
+            world.trace.event(|| format!("rules are in force: {result:?}"));
             return;
         }
-        if began.elapsed() > TAKEN_WITHIN {
+        if began.elapsed() > DEFINE_TIMEOUT {
             return world.violated("rules_are_taken", "no node accepts the rules".into());
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -283,20 +283,23 @@ async fn write(world: Arc<World>, writer: u64) {
         let labels = Labels::from_pairs([("__name__", "load".to_owned()), ("series", series.to_string())]);
         push(&mut batch, &tenant, &labels, SampleRow { t, v, start: 0 });
         // Failed writes do not matter here.
-        drop(tokio::time::timeout(PATIENCE, running.ingest.store(&tenant, &mut batch, Rejections::default())).await);
+        drop(
+            tokio::time::timeout(REQUEST_TIMEOUT, running.ingest.store(&tenant, &mut batch, Rejections::default()))
+                .await,
+        );
     }
 }
 
 /// Pauses processes and takes Alertmanagers down until the fault phase ends.
 async fn disturb(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0x5711);
-    while !world.is_calm() {
+    while !world.is_healed() {
         tokio::time::sleep(Duration::from_millis(rng.below(3_000))).await;
         let time = Duration::from_millis(100 + rng.below(6_000));
         if rng.below(3) == 0 {
             world.count("alertmanager unavailable");
             let name = ALERTMANAGERS[rng.below(2) as usize].to_owned();
-            world.receivers.away.lock().insert(name, Instant::now() + time);
+            world.receivers.down_until.lock().insert(name, Instant::now() + time);
         } else {
             world.pause(1 + rng.below(NODES), time);
         }

@@ -16,7 +16,7 @@ use super::faults;
 use super::history::value;
 use super::imports;
 use super::invariants::{reads_see_acks, results_are_decided, settled_stays};
-use super::node::Running;
+use super::node::SimProcess;
 use super::world::{CLIENTS, NODES, World};
 use crate::env::Rng;
 use crate::error::Error;
@@ -24,18 +24,18 @@ use crate::ingest::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::{Batch, Columns, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::promql::source::{SelectRequest, Source};
-use crate::query::{Job, QueryKind};
-use crate::store::layout::{Spelling, TableDir};
+use crate::query::{QueryJob, QueryKind};
+use crate::store::layout::{DirEncoding, TableDir};
 
 /// The out-of-order window: a write that is retried for longer is rejected.
 pub(super) const OUT_OF_ORDER: Duration = Duration::from_secs(6 * 3600);
 const HOUR_MS: u64 = 3_600_000;
-pub(super) const PATIENCE: Duration = Duration::from_secs(6);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 const READERS: u64 = 3;
 
 /// The directory of the clients' table.
 pub(super) fn dir() -> TableDir {
-    TableDir::new(&tenant(), Spelling::At)
+    TableDir::new(&tenant(), DirEncoding::At)
 }
 
 /// The tenant of all clients.
@@ -68,9 +68,9 @@ async fn write(world: Arc<World>, client: u64) {
             match attempt(&world, client, node, t).await {
                 Attempt::Acked => {
                     world.history.lock().acked(client, t);
-                    world.answered.lock().insert((client, node), Instant::now());
+                    world.last_acked.lock().insert((client, node), Instant::now());
                     world.trace.note(&[client, t as u64, node]);
-                    faults::aimed(&world, node, 1, "after an acknowledgement");
+                    faults::maybe_crash(&world, node, 1, "after an acknowledgement");
                     break;
                 }
                 Attempt::Refused => break,
@@ -79,9 +79,9 @@ async fn write(world: Arc<World>, client: u64) {
             if world.is_stopped() {
                 return;
             }
-            tokio::time::sleep(world.draw(Duration::from_millis(100))).await;
+            tokio::time::sleep(world.random_duration(Duration::from_millis(100))).await;
         }
-        tokio::time::sleep(world.draw(pace)).await;
+        tokio::time::sleep(world.random_duration(pace)).await;
     }
 }
 
@@ -92,10 +92,10 @@ enum Attempt {
 }
 
 async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt {
-    let Some(Running { ingest, alive, .. }) = world.running(node) else { return Attempt::Unknown };
+    let Some(SimProcess { ingest, alive, .. }) = world.running(node) else { return Attempt::Unknown };
     let (tenant, mut batch) = (tenant(), Batch::default());
     push(&mut batch, &tenant, &labels_of(client), SampleRow { t, v: value(client, t), start: 0 });
-    let stored = tokio::time::timeout(PATIENCE, ingest.store(&tenant, &mut batch, Rejections::default())).await;
+    let stored = tokio::time::timeout(REQUEST_TIMEOUT, ingest.store(&tenant, &mut batch, Rejections::default())).await;
     let Ok(Ok(outcome)) = stored else { return Attempt::Unknown };
     if !alive.load(Ordering::Relaxed) {
         return Attempt::Unknown;
@@ -114,7 +114,7 @@ async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt 
 
 async fn read(world: Arc<World>) {
     while !world.is_stopped() {
-        tokio::time::sleep(world.draw(Duration::from_millis(300))).await;
+        tokio::time::sleep(world.random_duration(Duration::from_millis(300))).await;
         world.lull().await;
         let (client, node) = (world.rng.below(CLIENTS), 1 + world.rng.below(NODES));
         let (now, hours) = (world.now_ms(), [1, 6, 24, 24 * 365][world.rng.below(4) as usize]);
@@ -131,21 +131,21 @@ async fn read(world: Arc<World>) {
 }
 
 /// Reads a client's samples from a node.
-pub(super) async fn select(running: &Running, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
+pub(super) async fn select(running: &SimProcess, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
     let series = select_of(running, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
     Ok(series.into_iter().flat_map(|(_, samples)| samples).collect())
 }
 
 /// Reads a tenant's matching series from a node.
 pub(super) async fn select_of(
-    running: &Running,
+    running: &SimProcess,
     tenant: TenantId,
     matcher: Matcher,
     range: TimeRange,
 ) -> Result<Vec<(Labels, Vec<(i64, f64)>)>, Error> {
-    let job = Job { tenant, kind: QueryKind::Series, text: String::new(), times: None };
+    let job = QueryJob { tenant, kind: QueryKind::Series, text: String::new(), times: None };
     let active = running.queries.begin(job);
-    let source = running.queries.leaf.source(&active);
+    let source = running.queries.querier.source(&active);
     let (mut all, mut piece) = (Vec::new(), Columns::default());
     for mut series in source.select(&SelectRequest { matchers: vec![matcher], sight: range.into() }).await?.series {
         let mut samples = Vec::new();

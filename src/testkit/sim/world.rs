@@ -18,14 +18,14 @@ use super::expiring;
 use super::founding;
 use super::history::History;
 use super::invariants::{
-    Decisions, EqualHeads, Flushed, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_stays,
+    Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_stays,
 };
-use super::network::{CALM, Network, Weather};
-use super::node::{Node, Running};
-use super::rules::{self, Receivers};
+use super::network::{HEALTHY_LINKS, LinkQuality, Network};
+use super::node::{Node, SimProcess};
+use super::rules::{self, SimAlertmanagers};
 use super::trace::Trace;
 use super::workload::{OUT_OF_ORDER, dir, tenant};
-use super::{Options, Outcome, Planted};
+use super::{Options, Planted, SimOutcome};
 use crate::config::{ByteSize, Config, Limits, LiveConfig};
 use crate::env::{Clock, Rng, SeededRng};
 use crate::ingest::ingester::Shard;
@@ -69,17 +69,17 @@ pub(super) struct World {
     pub(super) leaders: Mutex<Leaders>,
     pub(super) promises: Mutex<Promises>,
     pub(super) heads: Mutex<EqualHeads>,
-    pub(super) flushed: Mutex<Flushed>,
-    pub(super) settled: Mutex<settled_stays::Said>,
+    pub(super) flushed: Mutex<FlushedBlocks>,
+    pub(super) settled: Mutex<settled_stays::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
-    pub(super) receivers: Receivers,
+    pub(super) receivers: SimAlertmanagers,
     /// Targeted crashes per thousand critical moments.
-    pub(super) aim: u64,
-    pub(super) calm: AtomicBool,
+    pub(super) crash_rate: u64,
+    pub(super) healed: AtomicBool,
     stopped: AtomicBool,
     reads: AtomicU64,
     /// The time of the last acknowledgement, by client and node.
-    pub(super) answered: Mutex<BTreeMap<(u64, u64), Instant>>,
+    pub(super) last_acked: Mutex<BTreeMap<(u64, u64), Instant>>,
     faults: Mutex<BTreeMap<&'static str, u64>>,
     violations: Mutex<Vec<(&'static str, String)>>,
     /// Clients are idle until this time.
@@ -105,8 +105,8 @@ fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     config.write.timeout = Duration::from_secs(5);
     config.alerting = rules::alerting();
     // Quiescing hides timer-driven behaviour, so only some seeds enable it.
-    let silent = SeededRng::new(seed ^ 0x511E47).below(3) == 0;
-    config.raft.quiesce_after = if silent { Duration::from_secs(1) } else { Duration::ZERO };
+    let quiesces = SeededRng::new(seed ^ 0x511E47).below(3) == 0;
+    config.raft.quiesce_after = if quiesces { Duration::from_secs(1) } else { Duration::ZERO };
     config.flush.check_interval = Duration::from_millis(500);
     config.flush.late_interval = Duration::ZERO;
     config.compaction.check_interval = Duration::from_secs(2);
@@ -133,7 +133,7 @@ impl World {
         let breaks_rules = options.planted.is_some_and(Planted::is_about_rules);
         let expires_early = options.planted == Some(Planted::ExpiredByOneClock);
         let compares_clocks = (has_compared_clocks(options.seed) && !expires_early) || breaks_rules;
-        let has_expiring = expiring::is_in(options.seed) || expires_early;
+        let has_expiring = expiring::is_enabled(options.seed) || expires_early;
         let clock = || SimClock::new(compares_clocks);
         let nodes: BTreeMap<u64, Node> =
             (1..=NODES).map(|id| (id, Node::new(rng.next_u64(), slowness, clock()))).collect();
@@ -145,7 +145,7 @@ impl World {
         if expires_early {
             nodes.values().for_each(|node| node.clock.skew(expiring::AHEAD_MS));
         }
-        let aim = [0, 2, 20][rng.below(3) as usize].max(if breaks_rules { 20 } else { 0 });
+        let crash_rate = [0, 2, 20][rng.below(3) as usize].max(if breaks_rules { 20 } else { 0 });
         let bucket = SimBucket::new();
         let tables = bucket.tables();
         Arc::new(Self {
@@ -166,12 +166,12 @@ impl World {
             flushed: Mutex::default(),
             settled: Mutex::default(),
             decisions: Mutex::default(),
-            receivers: Receivers::default(),
-            aim,
-            calm: AtomicBool::new(false),
+            receivers: SimAlertmanagers::default(),
+            crash_rate,
+            healed: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             reads: AtomicU64::new(0),
-            answered: Mutex::default(),
+            last_acked: Mutex::default(),
             faults: Mutex::default(),
             violations: Mutex::default(),
             lull: Mutex::new(Instant::now()),
@@ -185,26 +185,26 @@ impl World {
         for id in 1..=NODES {
             self.start(id).await;
         }
-        founding::found(self).await;
+        founding::bootstrap(self).await;
     }
 
     /// Ends the fault phase. Crashed nodes restart by themselves.
     pub(super) fn heal(&self) {
         self.trace.event(|| "all faults end".into());
-        self.calm.store(true, Ordering::Relaxed);
+        self.healed.store(true, Ordering::Relaxed);
         self.network.heal();
-        self.network.set_weather(CALM);
+        self.network.set_quality(HEALTHY_LINKS);
         self.bucket.heal();
         self.receivers.heal();
         self.nodes.values().for_each(Node::heal);
     }
 
-    pub(super) fn weather(&self, weather: Weather) {
-        self.network.set_weather(weather);
+    pub(super) fn link_quality(&self, link_quality: LinkQuality) {
+        self.network.set_quality(link_quality);
     }
 
-    pub(super) fn is_calm(&self) -> bool {
-        self.calm.load(Ordering::Relaxed)
+    pub(super) fn is_healed(&self) -> bool {
+        self.healed.load(Ordering::Relaxed)
     }
 
     pub(super) fn stop(&self) {
@@ -215,8 +215,8 @@ impl World {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    pub(super) fn planted(&self, what: Planted) -> bool {
-        self.options.planted == Some(what)
+    pub(super) fn planted(&self, mistake: Planted) -> bool {
+        self.options.planted == Some(mistake)
     }
 
     /// Whether rules run: not with accelerated clocks, nor when nodes imitate a release without rules.
@@ -227,20 +227,20 @@ impl World {
     /// Waits for the clients' idle period to end.
     pub(super) async fn lull(&self) {
         let until = *self.lull.lock();
-        if !self.is_calm() {
+        if !self.is_healed() {
             tokio::time::sleep_until(until).await;
         }
     }
 
     /// Records an invariant violation.
-    pub(super) fn violated(&self, invariant: &'static str, how: String) {
-        self.trace.event(|| format!("VIOLATION {invariant}: {how}"));
-        self.violations.lock().push((invariant, how));
+    pub(super) fn violated(&self, invariant: &'static str, details: String) {
+        self.trace.event(|| format!("VIOLATION {invariant}: {details}"));
+        self.violations.lock().push((invariant, details));
     }
 
     /// Increments the counter for an event.
-    pub(super) fn count(&self, what: &'static str) {
-        *self.faults.lock().entry(what).or_default() += 1;
+    pub(super) fn count(&self, event: &'static str) {
+        *self.faults.lock().entry(event).or_default() += 1;
     }
 
     pub(super) fn count_read(&self) {
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// Returns a node's process, or `None` if it is down.
-    pub(super) fn running(&self, node: u64) -> Option<Running> {
+    pub(super) fn running(&self, node: u64) -> Option<SimProcess> {
         self.nodes.get(&node)?.running.lock().clone()
     }
 
@@ -298,18 +298,18 @@ impl World {
     }
 
     /// Returns a random duration up to `max`.
-    pub(super) fn draw(&self, most: Duration) -> Duration {
-        Duration::from_micros(self.rng.below(most.as_micros() as u64 + 1))
+    pub(super) fn random_duration(&self, max: Duration) -> Duration {
+        Duration::from_micros(self.rng.below(max.as_micros() as u64 + 1))
     }
 
-    pub(super) fn outcome(&self) -> Outcome {
-        Outcome {
+    pub(super) fn outcome(&self) -> SimOutcome {
+        SimOutcome {
             violations: self.violations.lock().clone(),
             trace: self.trace.digest(),
             acked: self.history.lock().count(),
             blocks: self.flushed.lock().count(),
             reads: self.reads.load(Ordering::Relaxed),
-            faults: self.faults.lock().iter().map(|(what, n)| (*what, *n)).collect(),
+            faults: self.faults.lock().iter().map(|(event, n)| (*event, *n)).collect(),
         }
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// The compared parts of a response.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Answer {
+pub struct ComparedResponse {
     pub status: u16,
     pub content_type: Option<String>,
     pub location: Option<String>,
@@ -22,10 +22,10 @@ pub enum Difference {
     /// Only the order of the result differs.
     Order,
     /// The response has additional JSON members.
-    Further,
+    ExtraMembers,
 }
 
-impl Answer {
+impl ComparedResponse {
     /// Parses a raw HTTP response that was read until the connection closed.
     pub fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap();
@@ -50,7 +50,7 @@ impl Answer {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for ComparedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { status, content_type, location, body } = self;
         write!(f, "{status} {} {location:?} {body}", content_type.as_deref().unwrap_or("-"))
@@ -71,35 +71,35 @@ fn dechunk(mut rest: &[u8]) -> Vec<u8> {
 }
 
 /// Checks that the responses are equal or, if a difference is listed, differ in exactly that way.
-pub fn judge(
-    expected: &Answer,
-    given: &Answer,
+pub fn check_response(
+    expected: &ComparedResponse,
+    actual: &ComparedResponse,
     ignore: &[String],
     difference: Option<Difference>,
 ) -> Result<(), String> {
-    let (mut expected, mut given) = (expected.clone(), given.clone());
+    let (mut expected, mut actual) = (expected.clone(), actual.clone());
     for pointer in ignore {
         // Compare only the presence of this value.
-        if let (Some(a), Some(b)) = (expected.body.pointer_mut(pointer), given.body.pointer_mut(pointer)) {
+        if let (Some(a), Some(b)) = (expected.body.pointer_mut(pointer), actual.body.pointer_mut(pointer)) {
             (*a, *b) = (Value::Null, Value::Null);
         }
     }
-    match (difference, expected == given) {
+    match (difference, expected == actual) {
         (None, true) => return Ok(()),
         (None, false) => return Err("differs".into()),
         (Some(_), true) => return Err("is equal: remove it from the list of differences".into()),
         (Some(Difference::Ours(text)), false) => {
-            let found = given.to_string().contains(text);
+            let found = actual.to_string().contains(text);
             return if found { Ok(()) } else { Err(format!("lacks the listed text: {text}")) };
         }
-        (Some(Difference::Order), false) => [&mut expected, &mut given].into_iter().for_each(sort_result),
-        (Some(Difference::Further), false) => keep_members(&mut given.body, &expected.body),
+        (Some(Difference::Order), false) => [&mut expected, &mut actual].into_iter().for_each(sort_result),
+        (Some(Difference::ExtraMembers), false) => keep_members(&mut actual.body, &expected.body),
     }
-    if expected == given { Ok(()) } else { Err(format!("differs more than listed ({difference:?})")) }
+    if expected == actual { Ok(()) } else { Err(format!("differs more than listed ({difference:?})")) }
 }
 
-fn sort_result(answer: &mut Answer) {
-    if let Some(Value::Array(items)) = answer.body.pointer_mut("/data/result") {
+fn sort_result(response: &mut ComparedResponse) {
+    if let Some(Value::Array(items)) = response.body.pointer_mut("/data/result") {
         items.sort_by_cached_key(Value::to_string);
     }
 }
@@ -114,15 +114,15 @@ fn keep_members(value: &mut Value, model: &Value) {
 
 #[test]
 fn notices_each_sort_of_difference() {
-    let answer = |body: &str| Answer {
+    let response = |body: &str| ComparedResponse {
         status: 200,
         content_type: Some("application/json".into()),
         location: None,
         body: serde_json::from_str(body).unwrap(),
     };
-    let of = |expected: &str, given: &str, ignore: &[&str], difference| {
+    let of = |expected: &str, actual: &str, ignore: &[&str], difference| {
         let ignore: Vec<String> = ignore.iter().map(|s| (*s).to_owned()).collect();
-        judge(&answer(expected), &answer(given), &ignore, difference).is_ok()
+        check_response(&response(expected), &response(actual), &ignore, difference).is_ok()
     };
     let result = |items: &str| format!(r#"{{"data":{{"result":{items}}}}}"#);
     assert!(of("[1]", "[1]", &[], None) && !of("[1]", "[1.5]", &[], None));
@@ -131,8 +131,8 @@ fn notices_each_sort_of_difference() {
     assert!(of("[1]", "[2]", &[], ours) && !of("[1]", "[3]", &[], ours) && !of("[2]", "[2]", &[], ours));
     assert!(of(&result("[1,2]"), &result("[2,1]"), &[], Some(Difference::Order)));
     assert!(!of(&result("[1,2]"), &result("[2,2]"), &[], Some(Difference::Order)));
-    assert!(of(r#"{"a":1}"#, r#"{"a":1,"b":2}"#, &[], Some(Difference::Further)));
-    assert!(!of(r#"{"a":1}"#, r#"{"a":2,"b":2}"#, &[], Some(Difference::Further)));
+    assert!(of(r#"{"a":1}"#, r#"{"a":1,"b":2}"#, &[], Some(Difference::ExtraMembers)));
+    assert!(!of(r#"{"a":1}"#, r#"{"a":2,"b":2}"#, &[], Some(Difference::ExtraMembers)));
     assert!(of(r#"{"a":1}"#, r#"{"a":2}"#, &["/a"], None) && !of(r#"{"a":1}"#, "{}", &["/a"], None));
-    assert!(judge(&answer("1"), &Answer { status: 400, ..answer("1") }, &[], None).is_err());
+    assert!(check_response(&response("1"), &ComparedResponse { status: 400, ..response("1") }, &[], None).is_err());
 }

@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::compare::Difference::{self, Further, Order, Ours};
+use super::compare::Difference::{self, ExtraMembers, Order, Ours};
 
 /// Returns the expected differences by request name.
 pub fn by_name() -> BTreeMap<&'static str, Difference> {
     let same = |how: Difference, names: &[&'static str]| names.iter().map(|name| (*name, how)).collect::<Vec<_>>();
-    let mut all = [same(Order, &ORDERS), same(Further, &MEMBERS)].concat();
-    all.extend(FAULTS.iter().flat_map(|(_, answers)| answers.iter().map(|(name, ours)| (*name, Ours(ours)))));
+    let mut all = [same(Order, &UNORDERED), same(ExtraMembers, &EXTRA_MEMBERS)].concat();
+    all.extend(PROMETHEUS_BUGS.iter().flat_map(|(_, answers)| answers.iter().map(|(name, ours)| (*name, Ours(ours)))));
     all.into_iter().collect()
 }
 
 /// The order of the result is not specified.
-const ORDERS: [&str; 1] = ["query: query=up or target_info, time=1735691400"];
+const UNORDERED: [&str; 1] = ["query: query=up or target_info, time=1735691400"];
 
 /// Additional members: `data.stats.storage` and Metrolith's own `buildinfo` fields.
-const MEMBERS: [&str; 14] = [
+const EXTRA_MEMBERS: [&str; 14] = [
     "query: query=node_load1, time=1735691400, stats=true",
     "query_range: query=sum(node_load1), stats=true, start=1735691400, end=1735691640, step=60",
     "query: query=node_load1, time=1735691400, stats=all",
@@ -34,7 +34,7 @@ const MEMBERS: [&str; 14] = [
 ];
 
 /// Prometheus bugs, each with the affected requests and Metrolith's responses.
-const FAULTS: [(&str, &[(&str, &str)]); 5] = [
+const PROMETHEUS_BUGS: [(&str, &[(&str, &str)]); 5] = [
     (
         "Prometheus calculates in 64 bits of nanoseconds, which end in 1677 and 2262",
         &[

@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::Served;
-use compare::{Answer, judge};
+use super::TestNode;
+use compare::{ComparedResponse, check_response};
 use metrolith::testkit::shared;
 
 /// The contents of `http_answers.json`.
@@ -21,12 +21,12 @@ use metrolith::testkit::shared;
 struct Recorded {
     data: Vec<data::Series>,
     metadata: Vec<data::Metadata>,
-    requests: Vec<Question>,
+    requests: Vec<RecordedExchange>,
 }
 
 /// A request and Prometheus' response to it.
 #[derive(Deserialize)]
-struct Question {
+struct RecordedExchange {
     name: String,
     method: String,
     path: String,
@@ -44,31 +44,32 @@ struct Question {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_answer_is_that_of_prometheus_or_differs_for_a_reason() {
+async fn responses_match_prometheus_except_for_listed_differences() {
     let Some(shared) = shared() else { return };
     let text = std::fs::read_to_string(shared.join("promql/http_answers.json")).unwrap();
     let Recorded { data, metadata, requests } = serde_json::from_str(&text).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let features = [("query.features", "promql-experimental-functions,promql-duration-expr")];
-    let node = Served::start_with(dir.path(), &features, &[]).await;
+    let node = TestNode::start_with(dir.path(), &features, &[]).await;
     let written = node.send("application/x-protobuf", data::request(&data, &metadata)).await;
     assert_eq!(written.status, 204, "{}", written.body);
 
     let mut known = differences::by_name();
     let mut wrong = Vec::new();
-    for question in &requests {
-        let expected = Answer {
-            status: question.status,
-            content_type: question.content_type.clone(),
-            location: question.location.clone(),
-            body: question.body.clone(),
+    for exchange in &requests {
+        let expected = ComparedResponse {
+            status: exchange.status,
+            content_type: exchange.content_type.clone(),
+            location: exchange.location.clone(),
+            body: exchange.body.clone(),
         };
-        let given = ask(&node, question).await;
-        if let Err(problem) = judge(&expected, &given, &question.ignore, known.remove(question.name.as_str())) {
+        let actual = replay(&node, exchange).await;
+        if let Err(problem) = check_response(&expected, &actual, &exchange.ignore, known.remove(exchange.name.as_str()))
+        {
             let wanted = serde_json::to_string(&expected.body).unwrap();
             wrong.push(format!(
-                "{}: {problem}\n  Prometheus: {} {:?} {wanted}\n  Metrolith:  {given}",
-                question.name, expected.status, expected.location
+                "{}: {problem}\n  Prometheus: {} {:?} {wanted}\n  Metrolith:  {actual}",
+                exchange.name, expected.status, expected.location
             ));
         }
     }
@@ -78,8 +79,8 @@ async fn every_answer_is_that_of_prometheus_or_differs_for_a_reason() {
 }
 
 /// Sends a request exactly as recorded: a client library would normalise paths and query strings.
-async fn ask(node: &Served, question: &Question) -> Answer {
-    let Question { method, path, query, form, headers, .. } = question;
+async fn replay(node: &TestNode, exchange: &RecordedExchange) -> ComparedResponse {
+    let RecordedExchange { method, path, query, form, headers, .. } = exchange;
     let query = query.as_ref().map_or_else(String::new, |query| format!("?{query}"));
     let mut request = format!("{method} {path}{query} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
     for (name, value) in headers {
@@ -92,7 +93,7 @@ async fn ask(node: &Served, question: &Question) -> Answer {
     request.push_str(form.as_deref().unwrap_or_default());
     let mut socket = TcpStream::connect(node.node.address()).await.unwrap();
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    socket.read_to_end(&mut answer).await.unwrap();
-    Answer::parse(&answer)
+    let mut response = Vec::new();
+    socket.read_to_end(&mut response).await.unwrap();
+    ComparedResponse::parse(&response)
 }

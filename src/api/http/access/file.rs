@@ -12,7 +12,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::Caller;
-use super::keys::Keys;
+use super::keys::ServerTls;
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 
@@ -58,7 +58,7 @@ impl Role {
 /// The file as deserialised, before validation.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Written {
+struct RawWebFile {
     tls_server_config: Option<TlsServer>,
     http_server_config: HttpServer,
     basic_auth_users: BTreeMap<String, String>,
@@ -104,7 +104,7 @@ struct Access {
 /// The validated configuration.
 #[derive(Default)]
 pub(super) struct WebFile {
-    pub(super) keys: Option<Keys>,
+    pub(super) keys: Option<ServerTls>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) basic_auth_users: BTreeMap<String, String>,
     /// Names by the SHA-256 of the token.
@@ -138,40 +138,42 @@ impl WebFile {
 
 /// Reads the file and its certificates, whose paths are relative to the file.
 pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
-    let wrong = |what: String| WebError { path: path.display().to_string(), what };
-    let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
-    let written: Written = match text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-        true => Written::default(),
-        false => serde_saphyr::from_str(&text).map_err(|e| wrong(e.without_snippet().to_string()))?,
+    let invalid = |what: String| WebError { path: path.display().to_string(), what };
+    let text = std::fs::read_to_string(path).map_err(|e| invalid(e.to_string()))?;
+    let raw: RawWebFile = match text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
+        true => RawWebFile::default(),
+        false => serde_saphyr::from_str(&text).map_err(|e| invalid(e.without_snippet().to_string()))?,
     };
     let mut file = WebFile { digest: Sha256::digest(&text).into(), ..WebFile::default() };
-    if let Some(tls) = written.tls_server_config {
+    if let Some(tls) = raw.tls_server_config {
         let dir = path.parent().unwrap_or(Path::new(""));
-        let keys = Keys::read(&tls, dir, written.http_server_config.http2).map_err(wrong)?;
+        let keys = ServerTls::read(&tls, dir, raw.http_server_config.http2).map_err(invalid)?;
         file.digest = Sha256::digest([&file.digest[..], &keys.digest].concat()).into();
         file.keys = Some(keys);
     }
-    for (name, value) in &written.http_server_config.headers {
+    for (name, value) in &raw.http_server_config.headers {
         let header = name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
-        file.headers.push(header.ok_or_else(|| wrong(format!("http_server_config.headers: {name:?} is invalid")))?);
+        file.headers.push(header.ok_or_else(|| invalid(format!("http_server_config.headers: {name:?} is invalid")))?);
     }
-    for (name, hash) in &written.basic_auth_users {
+    for (name, hash) in &raw.basic_auth_users {
         if let Err(e) = hash.parse::<bcrypt::HashParts>() {
-            return Err(wrong(format!("basic_auth_users.{name}: expected a bcrypt hash (htpasswd -nBC 10 \"\"): {e}")));
+            return Err(invalid(format!(
+                "basic_auth_users.{name}: expected a bcrypt hash (htpasswd -nBC 10 \"\"): {e}"
+            )));
         }
     }
-    for (name, digest) in &written.bearer_tokens {
+    for (name, digest) in &raw.bearer_tokens {
         let expected =
-            || wrong(format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits"));
+            || invalid(format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits"));
         file.tokens.insert(bytes_of(digest).ok_or_else(expected)?, name.clone());
     }
-    file.basic_auth_users = written.basic_auth_users;
-    for (name, Access { tenants, roles }) in written.access {
-        if !file.basic_auth_users.contains_key(&name) && !written.bearer_tokens.contains_key(&name) {
-            return Err(wrong(format!("access.{name}: there is no user and no token of this name")));
+    file.basic_auth_users = raw.basic_auth_users;
+    for (name, Access { tenants, roles }) in raw.access {
+        if !file.basic_auth_users.contains_key(&name) && !raw.bearer_tokens.contains_key(&name) {
+            return Err(invalid(format!("access.{name}: there is no user and no token of this name")));
         }
         let tenants = tenants.iter().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
-        let tenants = tenants.map_err(|what| wrong(format!("access.{name}.tenants: {what}")))?;
+        let tenants = tenants.map_err(|what| invalid(format!("access.{name}.tenants: {what}")))?;
         let roles = roles.unwrap_or_else(|| vec![Role::Read, Role::Write]);
         file.callers.insert(name.clone(), Caller { name, roles, tenants });
     }

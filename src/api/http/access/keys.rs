@@ -16,13 +16,13 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion
 
 use super::file::TlsServer;
 
-pub(super) struct Keys {
+pub(super) struct ServerTls {
     pub(super) acceptor: TlsAcceptor,
     /// Digest of the certificate, key and CA files.
     pub(super) digest: [u8; 32],
 }
 
-impl Keys {
+impl ServerTls {
     /// Reads the certificates and key, resolving paths relative to `dir`.
     pub(super) fn read(tls: &TlsServer, dir: &Path, http2: bool) -> Result<Self, String> {
         let mut digest = Sha256::new();
@@ -55,10 +55,10 @@ impl Keys {
                 return Err(format!("tls_server_config.client_auth_type: expected {known}, got {kind:?}"));
             }
         };
-        let wrong = |e| format!("tls_server_config: {e}");
+        let invalid = |e| format!("tls_server_config: {e}");
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(tls)?);
-        let server = server.map_err(wrong)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
-        let mut server = server.map_err(wrong)?;
+        let server = server.map_err(invalid)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
+        let mut server = server.map_err(invalid)?;
         server.alpn_protocols =
             if http2 { vec![b"h2".to_vec(), b"http/1.1".to_vec()] } else { vec![b"http/1.1".to_vec()] };
         Ok(Self { acceptor: Arc::new(server).into(), digest: digest.finalize().into() })
@@ -82,8 +82,8 @@ fn versions(tls: &TlsServer) -> Result<Vec<&'static SupportedProtocolVersion>, S
         "TLS13" => Ok(3),
         _ => Err(format!("tls_server_config.{key}: expected TLS12 or TLS13, got {text:?}")),
     };
-    let (least, most) = (number("min_version", &tls.min_version, 2)?, number("max_version", &tls.max_version, 3)?);
-    let versions = [(2, &TLS12), (3, &TLS13)].into_iter().filter(|(n, _)| (least..=most).contains(n));
+    let (min, max) = (number("min_version", &tls.min_version, 2)?, number("max_version", &tls.max_version, 3)?);
+    let versions = [(2, &TLS12), (3, &TLS13)].into_iter().filter(|(n, _)| (min..=max).contains(n));
     let versions: Vec<_> = versions.map(|(_, version)| version).collect();
     if versions.is_empty() {
         Err("tls_server_config: min_version is above max_version".to_owned())

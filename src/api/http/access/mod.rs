@@ -31,10 +31,10 @@ use file::{WebFile, read};
 use passwords::Passwords;
 
 /// How often the files are checked for changes.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Paths served without authentication, because health probes have no credentials.
-const OPEN: [&str; 3] = ["/-/healthy", "/-/ready", "/ready"];
+const PUBLIC_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/ready"];
 
 /// A user or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,12 +47,12 @@ pub struct Caller {
 
 /// The current web configuration, shared between clones.
 #[derive(Clone, Default)]
-pub struct WebConfig(Arc<Shared>);
+pub struct WebConfig(Arc<WebConfigState>);
 
 #[derive(Default)]
-struct Shared {
+struct WebConfigState {
     path: Option<Box<Path>>,
-    now: ArcSwap<WebFile>,
+    current: ArcSwap<WebFile>,
     passwords: Passwords,
 }
 
@@ -63,28 +63,28 @@ impl WebConfig {
             return Ok(Self::default());
         }
         let path: Box<Path> = Path::new(path).into();
-        let now = ArcSwap::from_pointee(read(&path)?);
-        Ok(Self(Arc::new(Shared { path: Some(path), now, passwords: Passwords::default() })))
+        let current = ArcSwap::from_pointee(read(&path)?);
+        Ok(Self(Arc::new(WebConfigState { path: Some(path), current, passwords: Passwords::default() })))
     }
 
     /// Reloads the files when they change, as Prometheus does. Never returns.
     pub async fn watch(self) -> Infallible {
         let Some(path) = self.0.path.clone() else { return std::future::pending().await };
-        let mut before = None;
+        let mut last_error = None;
         loop {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
             let path = path.clone();
             let Ok(found) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
             match found {
-                Ok(found) if found != **self.0.now.load() => {
+                Ok(found) if found != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");
-                    self.0.now.store(Arc::new(found));
-                    before = None;
+                    self.0.current.store(Arc::new(found));
+                    last_error = None;
                 }
-                Ok(_) => before = None,
-                Err(e) if before.as_ref() != Some(&e) => {
+                Ok(_) => last_error = None,
+                Err(e) if last_error.as_ref() != Some(&e) => {
                     tracing::error!(error = %e, "invalid web configuration file, keeping the previous configuration");
-                    before = Some(e);
+                    last_error = Some(e);
                 }
                 Err(_) => {}
             }
@@ -93,35 +93,35 @@ impl WebConfig {
 
     /// Whether requests must authenticate.
     pub fn needs_login(&self) -> bool {
-        self.0.now.load().needs_login()
+        self.0.current.load().needs_login()
     }
 
     /// The TLS acceptor for new connections, if TLS is enabled.
     pub fn tls(&self) -> Option<TlsAcceptor> {
-        self.0.now.load().keys.as_ref().map(|keys| keys.acceptor.clone())
+        self.0.current.load().keys.as_ref().map(|keys| keys.acceptor.clone())
     }
 
     /// Authenticates a request by its `Authorization` header.
     async fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
-        let now = self.0.now.load_full();
-        let said = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-        let (scheme, rest) = said.split_once(' ')?;
+        let current = self.0.current.load_full();
+        let authorization = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+        let (scheme, rest) = authorization.split_once(' ')?;
         let name = match scheme.to_ascii_lowercase().as_str() {
             "basic" => {
                 let (name, password) = passwords::basic(rest)?;
-                let hash = now.basic_auth_users.get(&name).cloned();
-                self.0.passwords.are_right(&name, password, hash).await.then_some(name)?
+                let hash = current.basic_auth_users.get(&name).cloned();
+                self.0.passwords.verify(&name, password, hash).await.then_some(name)?
             }
-            "bearer" => now.token_name(rest.trim())?.to_owned(),
+            "bearer" => current.token_name(rest.trim())?.to_owned(),
             _ => return None,
         };
-        Some(now.caller(name))
+        Some(current.caller(name))
     }
 }
 
 /// Middleware that authenticates the request and adds the configured response headers.
-pub async fn admit(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
-    let mut response = if web.needs_login() && !OPEN.contains(&request.uri().path()) {
+pub async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
+    let mut response = if web.needs_login() && !PUBLIC_PATHS.contains(&request.uri().path()) {
         match web.caller(request.headers()).await {
             Some(caller) => {
                 request.extensions_mut().insert(Arc::new(caller));
@@ -135,7 +135,7 @@ pub async fn admit(State(web): State<WebConfig>, mut request: Request, next: Nex
     } else {
         next.run(request).await
     };
-    for (name, value) in &web.0.now.load().headers {
+    for (name, value) in &web.0.current.load().headers {
         response.headers_mut().insert(name, value.clone());
     }
     response
@@ -144,37 +144,37 @@ pub async fn admit(State(web): State<WebConfig>, mut request: Request, next: Nex
 async fn require(role: Role, request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
         Some(caller) if !caller.roles.contains(&role) => {
-            let what = format!("{:?} has no role {:?} (web configuration file)", caller.name, role.as_str());
-            ApiError::new(ErrorType::Forbidden, what).into_response()
+            let message = format!("{:?} has no role {:?} (web configuration file)", caller.name, role.as_str());
+            ApiError::new(ErrorType::Forbidden, message).into_response()
         }
         _ => next.run(request).await,
     }
 }
 
-pub async fn reads(request: Request, next: Next) -> Response {
+pub async fn require_read(request: Request, next: Next) -> Response {
     require(Role::Read, request, next).await
 }
 
-pub async fn writes(request: Request, next: Next) -> Response {
+pub async fn require_write(request: Request, next: Next) -> Response {
     require(Role::Write, request, next).await
 }
 
 /// Requires the read role for GET, HEAD and OPTIONS, and the write role otherwise.
-pub async fn reads_or_writes(request: Request, next: Next) -> Response {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    require(if reads { Role::Read } else { Role::Write }, request, next).await
+pub async fn require_role_by_method(request: Request, next: Next) -> Response {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    require(if is_read { Role::Read } else { Role::Write }, request, next).await
 }
 
-pub async fn administers(request: Request, next: Next) -> Response {
+pub async fn require_admin(request: Request, next: Next) -> Response {
     require(Role::Admin, request, next).await
 }
 
 /// Rejects callers restricted to tenants, for routes that expose node-wide data.
-pub async fn sees_all(request: Request, next: Next) -> Response {
+pub async fn require_all_tenants(request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
         Some(caller) if !caller.tenants.is_empty() => {
-            let what = format!("{:?} may only access its own tenants (web configuration file)", caller.name);
-            ApiError::new(ErrorType::Forbidden, what).into_response()
+            let message = format!("{:?} may only access its own tenants (web configuration file)", caller.name);
+            ApiError::new(ErrorType::Forbidden, message).into_response()
         }
         _ => next.run(request).await,
     }
@@ -188,9 +188,9 @@ impl Caller {
             ([only], None) => Ok(only.clone()),
             (known, tenant) => {
                 let tenant = tenant.unwrap_or_else(TenantId::anonymous);
-                let what = || format!("{:?} may not access tenant {tenant} (web configuration file)", self.name);
+                let message = || format!("{:?} may not access tenant {tenant} (web configuration file)", self.name);
                 let is_known = known.contains(&tenant);
-                if is_known { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, what())) }
+                if is_known { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, message())) }
             }
         }
     }

@@ -12,41 +12,41 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
 /// The cache is cleared when it reaches this many passwords.
-const REMEMBERED: usize = 1000;
+const MAX_CACHED_PASSWORDS: usize = 1000;
 /// Checked for unknown users, to equalise timing.
-const NOBODY: &str = "$2b$10$7EqJtq98hPqEX7fNZaFWoO5rJfTjCjzYFCZ6pQhZpVOJ8VX1S1W6e";
+const DUMMY_HASH: &str = "$2b$10$7EqJtq98hPqEX7fNZaFWoO5rJfTjCjzYFCZ6pQhZpVOJ8VX1S1W6e";
 
 /// Cache of verified passwords.
 pub(super) struct Passwords {
-    right: Mutex<HashSet<[u8; 32]>>,
+    verified: Mutex<HashSet<[u8; 32]>>,
     checks: Semaphore,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self { right: Mutex::default(), checks: Semaphore::new(1) }
+        Self { verified: Mutex::default(), checks: Semaphore::new(1) }
     }
 }
 
 impl Passwords {
     /// Verifies a password. `hash` is `None` for an unknown user.
-    pub(super) async fn are_right(&self, name: &str, password: String, hash: Option<String>) -> bool {
+    pub(super) async fn verify(&self, name: &str, password: String, hash: Option<String>) -> bool {
         let exists = hash.is_some();
-        let hash = hash.unwrap_or_else(|| NOBODY.to_owned());
+        let hash = hash.unwrap_or_else(|| DUMMY_HASH.to_owned());
         let digest: [u8; 32] = Sha256::digest(format!("{name}\0{hash}\0{password}")).into();
-        if self.right.lock().contains(&digest) {
+        if self.verified.lock().contains(&digest) {
             return true;
         }
-        let Ok(_one) = self.checks.acquire().await else { return false };
+        let Ok(_permit) = self.checks.acquire().await else { return false };
         let checked = tokio::task::spawn_blocking(move || bcrypt::verify(password, &hash)).await;
         if !exists || !matches!(checked, Ok(Ok(true))) {
             return false;
         }
-        let mut right = self.right.lock();
-        if right.len() >= REMEMBERED {
-            right.clear();
+        let mut verified = self.verified.lock();
+        if verified.len() >= MAX_CACHED_PASSWORDS {
+            verified.clear();
         }
-        right.insert(digest);
+        verified.insert(digest);
         true
     }
 }
@@ -62,14 +62,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_right_password_is_remembered_and_nobody_has_one() {
+    async fn correct_passwords_are_cached_and_unknown_users_rejected() {
         let (passwords, hash) = (Passwords::default(), Some(bcrypt::hash("a", 4).unwrap()));
         for _ in 0..2 {
-            assert!(passwords.are_right("u", "a".into(), hash.clone()).await);
-            assert!(!passwords.are_right("u", "b".into(), hash.clone()).await);
-            assert_eq!(passwords.right.lock().len(), 1);
+            assert!(passwords.verify("u", "a".into(), hash.clone()).await);
+            assert!(!passwords.verify("u", "b".into(), hash.clone()).await);
+            assert_eq!(passwords.verified.lock().len(), 1);
         }
-        assert!(!bcrypt::verify("a", NOBODY).unwrap());
-        assert!(!passwords.are_right("v", "a".into(), None).await);
+        assert!(!bcrypt::verify("a", DUMMY_HASH).unwrap());
+        assert!(!passwords.verify("v", "a".into(), None).await);
     }
 }

@@ -9,25 +9,25 @@ use std::iter::Peekable;
 
 use prost::Message;
 
-use super::{legible, own_labels};
-use crate::api::http::body::{PIECE_BYTES, Pieces};
+use super::{escape_legacy, own_labels};
+use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
 use crate::model::buckets::buckets;
 use crate::model::histogram::Span;
 use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::exec::column::Sample;
 use crate::proto::client::{self, Bucket, BucketSpan, LabelPair, Metric, MetricFamily, MetricType, Untyped};
-use crate::query::Newest;
+use crate::query::NewestSample;
 
 /// Incremental encoder for the protobuf format.
-pub(super) struct Families {
-    rest: Peekable<std::vec::IntoIter<Newest>>,
-    any_name: bool,
+pub(super) struct FederateProtobuf {
+    rest: Peekable<std::vec::IntoIter<NewestSample>>,
+    allow_utf8: bool,
 }
 
-impl Families {
-    pub(super) fn new(samples: Vec<Newest>, any_name: bool) -> Self {
-        Self { rest: samples.into_iter().peekable(), any_name }
+impl FederateProtobuf {
+    pub(super) fn new(samples: Vec<NewestSample>, allow_utf8: bool) -> Self {
+        Self { rest: samples.into_iter().peekable(), allow_utf8 }
     }
 
     /// Collects the next run of metrics with the same name and type.
@@ -43,7 +43,7 @@ impl Families {
         Some(MetricFamily { name, r#type: kind as i32, metric, ..MetricFamily::default() })
     }
 
-    fn metric(&self, newest: &Newest) -> Metric {
+    fn metric(&self, newest: &NewestSample) -> Metric {
         let label = own_labels(&newest.labels)
             .map(|(name, value)| LabelPair {
                 name: self.name(name, is_legacy_label_name(name)),
@@ -59,13 +59,13 @@ impl Families {
     }
 
     fn name(&self, name: &str, plain: bool) -> String {
-        if plain || self.any_name { name.to_owned() } else { legible(name) }
+        if plain || self.allow_utf8 { name.to_owned() } else { escape_legacy(name) }
     }
 }
 
-impl Pieces for Families {
+impl ChunkedBody for FederateProtobuf {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        while out.len() < PIECE_BYTES {
+        while out.len() < BODY_CHUNK_BYTES {
             let Some(family) = self.family() else { return false };
             out.extend_from_slice(&family.encode_length_delimited_to_vec());
         }

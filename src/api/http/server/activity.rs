@@ -70,8 +70,8 @@ impl Activity {
     }
 
     /// Records whether a write made progress or blocked.
-    pub fn wrote(&self, took: bool) {
-        self.mark(&self.blocked, !took);
+    pub fn wrote(&self, progressed: bool) {
+        self.mark(&self.blocked, !progressed);
     }
 
     /// Records the start of a request.
@@ -86,7 +86,7 @@ impl Activity {
     }
 
     /// Returns the reason to close the connection now, if any.
-    pub fn complaint(&self, crowded: bool) -> Option<&'static str> {
+    pub fn close_reason(&self, crowded: bool) -> Option<&'static str> {
         let now = self.now();
         let longer = |since: &AtomicU64, timeout: Duration| {
             let since = since.load(Ordering::Relaxed);
@@ -119,16 +119,16 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_has_time_for_a_head_however_slowly_it_trickles() {
+    async fn trickling_does_not_extend_the_head_timeout() {
         let silent = Activity::new();
         let trickles = Activity::new();
         for _ in 0..30 {
             advance(SECOND).await;
             trickles.read(true);
-            assert_eq!((silent.complaint(false), trickles.complaint(false)), (None, None));
+            assert_eq!((silent.close_reason(false), trickles.close_reason(false)), (None, None));
         }
         advance(SECOND).await;
-        assert!(silent.complaint(false).is_some() && trickles.complaint(false).is_some());
+        assert!(silent.close_reason(false).is_some() && trickles.close_reason(false).is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -137,16 +137,16 @@ mod tests {
         one.read(false);
         one.begin();
         advance(SECOND * 3600).await;
-        assert_eq!(one.complaint(true), None, "a request is in flight");
+        assert_eq!(one.close_reason(true), None, "a request is in flight");
         one.end();
         advance(SECOND * 6).await;
-        assert_eq!((one.complaint(false), one.complaint(true).is_some()), (None, true));
+        assert_eq!((one.close_reason(false), one.close_reason(true).is_some()), (None, true));
         advance(IDLE_TIMEOUT).await;
-        assert!(one.complaint(false).is_some());
+        assert!(one.close_reason(false).is_some());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_is_left() {
+    async fn a_client_that_stops_reading_times_out() {
         let one = Activity::new();
         one.read(false);
         one.begin();
@@ -155,8 +155,8 @@ mod tests {
         one.wrote(true);
         one.wrote(false);
         advance(WRITE_TIMEOUT).await;
-        assert_eq!(one.complaint(false), None);
+        assert_eq!(one.close_reason(false), None);
         advance(SECOND).await;
-        assert!(one.complaint(false).is_some());
+        assert!(one.close_reason(false).is_some());
     }
 }

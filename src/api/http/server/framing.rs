@@ -14,25 +14,25 @@ use std::borrow::Cow;
 use std::mem::take;
 
 /// Maximum request target passed to hyper.
-const TARGET_BYTES: usize = 60_000;
+const MAX_TARGET_BYTES: usize = 60_000;
 /// Maximum request head, including a long query string. A POST form may be larger.
-const HEAD_BYTES: usize = (1 << 20) + TARGET_BYTES;
+const MAX_HEAD_BYTES: usize = (1 << 20) + MAX_TARGET_BYTES;
 /// hyper's limit on the number of headers.
-const HEADERS: usize = 100;
+const MAX_HEADERS: usize = 100;
 
 /// Tracks the request boundaries of one connection.
 #[derive(Debug, Default)]
 pub struct Framing {
-    part: Part,
+    state: FramingState,
     /// Number of request heads forwarded.
     requests: u64,
 }
 
 /// The part of the connection that the next byte belongs to.
 #[derive(Debug)]
-enum Part {
+enum FramingState {
     /// The head of a request.
-    Head(Head),
+    RequestHead(RequestHead),
     /// A body, or a chunk with its trailing line break, with `missing` bytes still to come.
     Body { missing: u64, chunked: bool },
     /// The line before a chunk; its size so far, and whether the size has ended.
@@ -43,15 +43,15 @@ enum Part {
     Other,
 }
 
-impl Default for Part {
+impl Default for FramingState {
     fn default() -> Self {
-        Self::Head(Head::default())
+        Self::RequestHead(RequestHead::default())
     }
 }
 
 /// A partly received request head.
 #[derive(Debug, Default)]
-struct Head {
+struct RequestHead {
     /// Bytes read but not yet forwarded.
     seen: Vec<u8>,
     /// Length of the current line so far.
@@ -60,7 +60,7 @@ struct Head {
     begun: bool,
 }
 
-impl Head {
+impl RequestHead {
     /// Returns the offset in `rest` after the empty line that ends the head; `None` if the head is still incomplete.
     fn end(&mut self, rest: &[u8]) -> Option<usize> {
         let mut at = 0;
@@ -91,21 +91,21 @@ pub struct CutQuery {
 impl Framing {
     /// Whether a request head is incomplete, or no request has arrived yet.
     pub fn awaits_head(&self) -> bool {
-        match &self.part {
-            Part::Head(head) => !head.seen.is_empty() || self.requests == 0,
+        match &self.state {
+            FramingState::RequestHead(head) => !head.seen.is_empty() || self.requests == 0,
             _ => false,
         }
     }
 
     /// Whether the body of a request is not complete.
     pub fn awaits_body(&self) -> bool {
-        !matches!(self.part, Part::Head(_) | Part::Other)
+        !matches!(self.state, FramingState::RequestHead(_) | FramingState::Other)
     }
 
     /// Bytes read but not yet forwarded.
     pub fn held_bytes(&self) -> usize {
-        match &self.part {
-            Part::Head(head) => head.seen.len(),
+        match &self.state {
+            FramingState::RequestHead(head) => head.seen.len(),
             _ => 0,
         }
     }
@@ -116,7 +116,7 @@ impl Framing {
         let mut rest = read;
         while !rest.is_empty() {
             let from = read.len() - rest.len();
-            if let Part::Head(head) = &mut self.part {
+            if let FramingState::RequestHead(head) = &mut self.state {
                 let head = take(head);
                 let (taken, head) = self.head(head, rest, cut);
                 rest = &rest[taken..];
@@ -136,14 +136,14 @@ impl Framing {
     }
 
     /// Continues parsing a head. Returns the number of bytes consumed and the bytes to forward.
-    fn head<'a>(&mut self, mut head: Head, rest: &'a [u8], cut: &mut Vec<CutQuery>) -> (usize, Cow<'a, [u8]>) {
+    fn head<'a>(&mut self, mut head: RequestHead, rest: &'a [u8], cut: &mut Vec<CutQuery>) -> (usize, Cow<'a, [u8]>) {
         let Some(end) = head.end(rest) else {
             head.seen.extend_from_slice(rest);
-            if head.seen.len() > HEAD_BYTES {
-                self.part = Part::Other;
+            if head.seen.len() > MAX_HEAD_BYTES {
+                self.state = FramingState::Other;
                 return (rest.len(), Cow::Owned(head.seen));
             }
-            self.part = Part::Head(head);
+            self.state = FramingState::RequestHead(head);
             return (rest.len(), Cow::Borrowed(&[]));
         };
         let head = if head.seen.is_empty() {
@@ -152,18 +152,19 @@ impl Framing {
             head.seen.extend_from_slice(&rest[..end]);
             Cow::Owned(head.seen)
         };
-        let mut headers = [httparse::EMPTY_HEADER; HEADERS];
+        let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
         if !matches!(request.parse(&head), Ok(httparse::Status::Complete(_))) {
-            self.part = Part::Other;
+            self.state = FramingState::Other;
             return (end, head);
         }
-        self.part = after_head(request.headers);
+        self.state = after_head(request.headers);
         let number = self.requests;
         self.requests += 1;
         let target = request.path.unwrap_or_default();
-        let is_refused =
-            |query: &str| target.len() > TARGET_BYTES || memchr::memchr3(b'"', b'<', b'>', query.as_bytes()).is_some();
+        let is_refused = |query: &str| {
+            target.len() > MAX_TARGET_BYTES || memchr::memchr3(b'"', b'<', b'>', query.as_bytes()).is_some()
+        };
         let query = target.split_once('?').filter(|(_, query)| is_refused(query));
         let Some((path, query)) = query else { return (end, head) };
         cut.push(CutQuery { request: number, query: query.as_bytes().to_vec() });
@@ -175,18 +176,22 @@ impl Framing {
 
     /// Continues through a body and returns the number of bytes consumed.
     fn body(&mut self, rest: &[u8]) -> usize {
-        match &mut self.part {
-            Part::Head(_) => 0,
-            Part::Other => rest.len(),
-            Part::Body { missing, chunked } => {
+        match &mut self.state {
+            FramingState::RequestHead(_) => 0,
+            FramingState::Other => rest.len(),
+            FramingState::Body { missing, chunked } => {
                 let taken = rest.len().min(usize::try_from(*missing).unwrap_or(usize::MAX));
                 *missing -= taken as u64;
                 if *missing == 0 {
-                    self.part = if *chunked { Part::ChunkSize { size: 0, ended: false } } else { Part::default() };
+                    self.state = if *chunked {
+                        FramingState::ChunkSize { size: 0, ended: false }
+                    } else {
+                        FramingState::default()
+                    };
                 }
                 taken
             }
-            Part::ChunkSize { size, ended } => {
+            FramingState::ChunkSize { size, ended } => {
                 let (byte, digit) = (rest[0], char::from(rest[0]).to_digit(16));
                 match digit.filter(|_| !*ended) {
                     Some(digit) => *size = size.saturating_mul(16).saturating_add(u64::from(digit)),
@@ -196,14 +201,17 @@ impl Framing {
                     let last = *size == 0;
                     // A chunk is followed by a line end of two bytes.
                     let missing = size.saturating_add(2);
-                    self.part =
-                        if last { Part::Trailers { empty: true } } else { Part::Body { missing, chunked: true } };
+                    self.state = if last {
+                        FramingState::Trailers { empty: true }
+                    } else {
+                        FramingState::Body { missing, chunked: true }
+                    };
                 }
                 1
             }
-            Part::Trailers { empty } => {
+            FramingState::Trailers { empty } => {
                 match rest[0] {
-                    b'\n' if *empty => self.part = Part::default(),
+                    b'\n' if *empty => self.state = FramingState::default(),
                     b'\n' => *empty = true,
                     b'\r' => {}
                     _ => *empty = false,
@@ -214,18 +222,18 @@ impl Framing {
     }
 }
 
-fn after_head(headers: &[httparse::Header<'_>]) -> Part {
+fn after_head(headers: &[httparse::Header<'_>]) -> FramingState {
     let named = |name| headers.iter().find(|h| h.name.eq_ignore_ascii_case(name)).map(|h| h.value);
     if named("upgrade").is_some() {
-        return Part::Other;
+        return FramingState::Other;
     }
     if named("transfer-encoding").is_some() {
-        return Part::ChunkSize { size: 0, ended: false };
+        return FramingState::ChunkSize { size: 0, ended: false };
     }
     let length = named("content-length").and_then(|v| std::str::from_utf8(v).ok()?.trim().parse().ok());
     match length {
-        None | Some(0) => Part::default(),
-        Some(missing) => Part::Body { missing, chunked: false },
+        None | Some(0) => FramingState::default(),
+        Some(missing) => FramingState::Body { missing, chunked: false },
     }
 }
 
@@ -287,8 +295,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_passes_as_it_is() {
-        let endless = "GET /".to_owned() + &"a".repeat(HEAD_BYTES + 10);
+    fn other_protocols_pass_unchanged() {
+        let endless = "GET /".to_owned() + &"a".repeat(MAX_HEAD_BYTES + 10);
         for sent in ["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET /?x", "no request\r\n\r\nat all", &endless] {
             let (out, cut, _) = passed(sent.as_bytes(), 4096);
             assert!(out == sent.as_bytes() && cut.is_empty());

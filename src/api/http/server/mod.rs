@@ -46,13 +46,13 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
-use super::access::{WebConfig, admit};
+use super::access::{WebConfig, authenticate};
 use activity::Activity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
 
 /// File descriptors withheld from connections, capped at half the limit. The disk cache alone has 256 files.
-const RESERVED: u64 = 512;
+const RESERVED_DESCRIPTORS: u64 = 512;
 /// Fraction of the connection limit at which the short idle timeout applies.
 const CROWDED_SHARE: (usize, usize) = (1, 2);
 /// How often a connection's timeouts are checked.
@@ -63,7 +63,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Response sent at the connection limit.
-const NO_PLACE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 5\r\nConnection: close\r\n\
+const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 5\r\nConnection: close\r\n\
     Content-Type: text/plain\r\nContent-Length: 26\r\n\r\ntoo many open connections\n";
 
 /// Response to plain HTTP on a TLS port, worded as in Go's server.
@@ -85,13 +85,13 @@ pub async fn serve(
     web: WebConfig,
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let routes = routes.layer(from_fn_with_state(web.clone(), admit));
+    let routes = routes.layer(from_fn_with_state(web.clone(), authenticate));
     let descriptors = crate::env::descriptors::limit();
-    let most = usize::try_from(most_connections(descriptors)).unwrap_or(usize::MAX);
-    let server = Arc::new(Server { routes, web, most, open: AtomicUsize::new(0), held: Arc::default() });
+    let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
+    let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), held: Arc::default() });
     let (closing, closed) = watch::channel(false);
     let connections = TaskTracker::new();
-    let mut complaints = Complaints::default();
+    let mut warnings = ThrottledWarning::default();
     let mut stop = pin!(stop.fuse());
     loop {
         let accepted = tokio::select! {
@@ -99,8 +99,8 @@ pub async fn serve(
             () = &mut stop => break,
         };
         match accepted {
-            Ok((socket, _)) if server.open.load(Ordering::Relaxed) >= server.most => {
-                complaints.log(|| format!("refused a connection: {most} are open, file limit is {descriptors}"));
+            Ok((socket, _)) if server.open.load(Ordering::Relaxed) >= server.max_open => {
+                warnings.log(|| format!("refused a connection: {max_open} are open, file limit is {descriptors}"));
                 refuse(socket).await;
             }
             Ok((socket, client)) => {
@@ -110,7 +110,7 @@ pub async fn serve(
             // The client has already disconnected.
             Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
             Err(e) => {
-                complaints.log(|| format!("cannot accept connections, trying again: {e}"));
+                warnings.log(|| format!("cannot accept connections, trying again: {e}"));
                 tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
@@ -123,15 +123,15 @@ pub async fn serve(
     Ok(())
 }
 
-fn most_connections(descriptors: u64) -> u64 {
-    descriptors - (descriptors / 4).max(RESERVED).min(descriptors / 2)
+fn max_connections(descriptors: u64) -> u64 {
+    descriptors - (descriptors / 4).max(RESERVED_DESCRIPTORS).min(descriptors / 2)
 }
 
 /// Rate-limits a recurring warning.
 #[derive(Default)]
-struct Complaints(Option<tokio::time::Instant>);
+struct ThrottledWarning(Option<tokio::time::Instant>);
 
-impl Complaints {
+impl ThrottledWarning {
     fn log(&mut self, text: impl FnOnce() -> String) {
         if self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
             self.0 = Some(tokio::time::Instant::now());
@@ -141,7 +141,7 @@ impl Complaints {
 }
 
 /// Performs the TLS handshake. A client that sends plain HTTP gets an error response.
-async fn secured(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+async fn tls_handshake(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first[0].is_ascii_uppercase() {
@@ -154,13 +154,13 @@ async fn secured(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<TlsStrea
 
 async fn refuse(mut socket: TcpStream) {
     // Best effort: the response fits in a new socket's send buffer, and the client may already be gone.
-    let _ = socket.write_all(NO_PLACE).now_or_never();
+    let _ = socket.write_all(TOO_MANY_CONNECTIONS).now_or_never();
 }
 
 struct Server {
     routes: Router,
     web: WebConfig,
-    most: usize,
+    max_open: usize,
     open: AtomicUsize,
     /// Bytes of incomplete request heads across all connections.
     held: Arc<AtomicUsize>,
@@ -168,18 +168,18 @@ struct Server {
 
 impl Server {
     async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, closing: watch::Receiver<bool>) {
-        let _open = Place::take(&self.open);
+        let _open = ConnectionGuard::take(&self.open);
         // Responses are written in full, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
-        let Some(tls) = self.web.tls() else { return self.talk(socket, client, closing).await };
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, secured(tls, socket)).await {
-            Ok(Ok(socket)) => self.talk(socket, client, closing).await,
+        let Some(tls) = self.web.tls() else { return self.serve_requests(socket, client, closing).await };
+        match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls_handshake(tls, socket)).await {
+            Ok(Ok(socket)) => self.serve_requests(socket, client, closing).await,
             Ok(Err(e)) => tracing::debug!(error = %e, "TLS handshake failed"),
             Err(_) => tracing::debug!("TLS handshake timed out"),
         }
     }
 
-    async fn talk<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    async fn serve_requests<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         socket: S,
         client: ClientAddress,
@@ -187,14 +187,14 @@ impl Server {
     ) {
         let (activity, queries) = (Arc::new(Activity::new()), CutQueries::default());
         let stream = HttpStream::new(socket, Arc::clone(&queries), Arc::clone(&activity), Arc::clone(&self.held));
-        let requests = Requests {
+        let requests = RequestDispatcher {
             routes: self.routes.clone(),
             client,
             activity: Arc::clone(&activity),
             queries,
             number: AtomicU64::new(0),
         };
-        let service = hyper::service::service_fn(move |request| requests.answer(request));
+        let service = hyper::service::service_fn(move |request| requests.dispatch(request));
         let builder = Builder::new(TokioExecutor::new());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
@@ -212,8 +212,8 @@ impl Server {
                     connection.as_mut().graceful_shutdown();
                 }
                 _ = checks.tick() => {
-                    let crowded = self.open.load(Ordering::Relaxed) * CROWDED_SHARE.1 >= self.most * CROWDED_SHARE.0;
-                    if let Some(reason) = activity.complaint(crowded) {
+                    let crowded = self.open.load(Ordering::Relaxed) * CROWDED_SHARE.1 >= self.max_open * CROWDED_SHARE.0;
+                    if let Some(reason) = activity.close_reason(crowded) {
                         tracing::debug!(reason, "closed an HTTP connection");
                         return;
                     }
@@ -224,23 +224,23 @@ impl Server {
 }
 
 /// Counts a connection as open until dropped.
-struct Place<'a>(&'a AtomicUsize);
+struct ConnectionGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Place<'a> {
+impl<'a> ConnectionGuard<'a> {
     fn take(open: &'a AtomicUsize) -> Self {
         open.fetch_add(1, Ordering::Relaxed);
         Self(open)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Dispatches the requests of one connection.
-struct Requests {
+struct RequestDispatcher {
     routes: Router,
     client: ClientAddress,
     activity: Arc<Activity>,
@@ -248,8 +248,8 @@ struct Requests {
     number: AtomicU64,
 }
 
-impl Requests {
-    fn answer(
+impl RequestDispatcher {
+    fn dispatch(
         &self,
         request: hyper::Request<Incoming>,
     ) -> impl Future<Output = Result<Response, Infallible>> + Send + use<> {
@@ -261,38 +261,38 @@ impl Requests {
         if let Some(cut) = self.queries.lock().pop_front_if(|cut| cut.request == number) {
             request.extensions_mut().insert(LongQuery(cut.query.into()));
         }
-        let working = Working::begin(&self.activity);
+        let guard = RequestGuard::begin(&self.activity);
         let routes = self.routes.clone();
         async move {
-            let answer = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
-            Ok(answer.map(|body| Body::new(AnswerBody { body, _working: working })))
+            let response = routes.oneshot(request).await.unwrap_or_else(|never| match never {});
+            Ok(response.map(|body| Body::new(ResponseBody { body, _guard: guard })))
         }
     }
 }
 
 /// Counts a request as in flight until dropped.
-struct Working(Arc<Activity>);
+struct RequestGuard(Arc<Activity>);
 
-impl Working {
+impl RequestGuard {
     fn begin(activity: &Arc<Activity>) -> Self {
         activity.begin();
         Self(Arc::clone(activity))
     }
 }
 
-impl Drop for Working {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.end();
     }
 }
 
 /// A response body that keeps its request in flight until it is sent or dropped.
-struct AnswerBody {
+struct ResponseBody {
     body: Body,
-    _working: Working,
+    _guard: RequestGuard,
 }
 
-impl HttpBody for AnswerBody {
+impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

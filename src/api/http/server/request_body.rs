@@ -15,19 +15,19 @@ use futures::future::poll_fn;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 
 /// Size and time limits for draining an unread body.
-const UNWANTED_BYTES: usize = 256 << 20;
-const UNWANTED_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_DRAIN_BYTES: usize = 256 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RequestBody {
     /// `None` only during drop.
     body: Option<Incoming>,
     /// The client sent `Expect`, and transmits the body only on request.
-    is_offered: bool,
+    expects_continue: bool,
 }
 
 impl RequestBody {
     pub fn new(headers: &HeaderMap, body: Incoming) -> Self {
-        Self { body: Some(body), is_offered: headers.contains_key(header::EXPECT) }
+        Self { body: Some(body), expects_continue: headers.contains_key(header::EXPECT) }
     }
 }
 
@@ -50,16 +50,16 @@ impl HttpBody for RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        let rest = self.body.take().filter(|body| !self.is_offered && !body.is_end_stream());
+        let rest = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
         if let (Some(rest), Ok(runtime)) = (rest, tokio::runtime::Handle::try_current()) {
-            runtime.spawn(tokio::time::timeout(UNWANTED_TIMEOUT, read_away(rest)));
+            runtime.spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain(rest)));
         }
     }
 }
 
 /// Discards a body up to its end, an error or the size limit.
-async fn read_away(mut body: Incoming) {
-    let mut left = UNWANTED_BYTES;
+async fn drain(mut body: Incoming) {
+    let mut left = MAX_DRAIN_BYTES;
     while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
         match left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
             Some(rest) => left = rest,

@@ -19,7 +19,7 @@ use super::activity::Activity;
 use super::framing::{CutQuery, Framing};
 
 /// Maximum total size of incomplete request heads across all connections.
-const HELD_BYTES: usize = 64 << 20;
+const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 /// Query strings that were cut out of the requests of one connection, in order.
 pub type CutQueries = Arc<Mutex<VecDeque<CutQuery>>>;
@@ -29,30 +29,30 @@ pub struct HttpStream<S> {
     socket: S,
     framing: Framing,
     /// Bytes not yet delivered to hyper, and the read offset into them.
-    waiting: (Vec<u8>, usize),
+    pending: (Vec<u8>, usize),
     queries: CutQueries,
     activity: Arc<Activity>,
-    held: Held,
+    held: BufferedShare,
 }
 
 /// This connection's share of the total buffered bytes.
-struct Held {
+struct BufferedShare {
     bytes: usize,
-    of_all: Arc<AtomicUsize>,
+    total: Arc<AtomicUsize>,
 }
 
-impl Held {
+impl BufferedShare {
     /// Updates the share. Returns `false` if it grew while the total was at the limit.
     fn set(&mut self, bytes: usize) -> bool {
-        let before = self.of_all.fetch_add(bytes, Ordering::Relaxed);
-        self.of_all.fetch_sub(self.bytes, Ordering::Relaxed);
+        let before = self.total.fetch_add(bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
         let grows = bytes > self.bytes;
         self.bytes = bytes;
-        !grows || before < HELD_BYTES
+        !grows || before < MAX_BUFFERED_BYTES
     }
 }
 
-impl Drop for Held {
+impl Drop for BufferedShare {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -61,13 +61,13 @@ impl Drop for Held {
 impl<S> HttpStream<S> {
     /// `held` counts the bytes buffered by all connections.
     pub fn new(socket: S, queries: CutQueries, activity: Arc<Activity>, held: Arc<AtomicUsize>) -> Self {
-        let held = Held { bytes: 0, of_all: held };
-        Self { socket, framing: Framing::default(), waiting: (Vec::new(), 0), queries, activity, held }
+        let held = BufferedShare { bytes: 0, total: held };
+        Self { socket, framing: Framing::default(), pending: (Vec::new(), 0), queries, activity, held }
     }
 
     /// Copies pending bytes into `buffer`, and returns whether there were any.
-    fn give(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
-        let (bytes, read) = &mut self.waiting;
+    fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
+        let (bytes, read) = &mut self.pending;
         let rest = &bytes[*read..];
         if rest.is_empty() {
             return false;
@@ -76,7 +76,7 @@ impl<S> HttpStream<S> {
         buffer.put_slice(given);
         *read += given.len();
         if *read == bytes.len() {
-            self.waiting = (Vec::new(), 0);
+            self.pending = (Vec::new(), 0);
         }
         true
     }
@@ -85,7 +85,7 @@ impl<S> HttpStream<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.give(buffer) {
+        if this.copy_pending(buffer) {
             return Poll::Ready(Ok(()));
         }
         loop {
@@ -111,8 +111,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
             }
             if let Cow::Owned(bytes) = passed {
                 buffer.set_filled(before);
-                this.waiting = (bytes, 0);
-                if !this.give(buffer) {
+                this.pending = (bytes, 0);
+                if !this.copy_pending(buffer) {
                     // The head is incomplete. Keep reading: hyper would treat an empty read as EOF.
                     continue;
                 }

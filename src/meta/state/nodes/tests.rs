@@ -23,12 +23,12 @@ impl World {
             tables: Vec::new(),
         };
         let mut world = Self(State::default());
-        assert_eq!(world.apply(Command::Init(init)), Answer::Done);
-        assert_eq!(world.apply(Command::Begun(vec![shard(0), shard(1)])), Answer::Done);
+        assert_eq!(world.apply(Command::Init(init)), MetaReply::Done);
+        assert_eq!(world.apply(Command::Bootstrapped(vec![shard(0), shard(1)])), MetaReply::Done);
         world
     }
 
-    fn apply(&mut self, command: Command) -> Answer {
+    fn apply(&mut self, command: Command) -> MetaReply {
         self.0.applied += 1;
         let answer = self.0.apply(command);
         self.0.check_invariants();
@@ -38,13 +38,13 @@ impl World {
     /// Applies a command that must be refused and change nothing.
     fn refused(&mut self, command: Command) -> Refusal {
         let before = self.0.clone();
-        let Answer::Refused(refusal) = self.apply(command) else { panic!("accepted") };
+        let MetaReply::Refused(refusal) = self.apply(command) else { panic!("accepted") };
         self.0.applied = before.applied;
         assert_eq!(self.0, before);
         refusal
     }
 
-    fn join(&mut self, name: &str, replica: u64) -> Answer {
+    fn join(&mut self, name: &str, replica: u64) -> MetaReply {
         self.apply(Command::Join(join(name, replica)))
     }
 }
@@ -54,8 +54,8 @@ fn join(name: &str, replica: u64) -> Join {
     Join { name: name.into(), grpc: format!("{name}:1"), meta_replica, ..Join::default() }
 }
 
-fn joined(node: u64, replica: u64) -> Answer {
-    Answer::Joined { node: NodeId(node), meta_replica: ReplicaId(replica) }
+fn joined(node: u64, replica: u64) -> MetaReply {
+    MetaReply::Joined { node: NodeId(node), meta_replica: ReplicaId(replica) }
 }
 
 fn shard(n: u32) -> GroupId {
@@ -78,7 +78,7 @@ fn the_first_node_has_one_replica_of_everything() {
 }
 
 #[test]
-fn a_new_node_gets_an_id_and_watches_meta_at_once() {
+fn new_node_gets_an_id_and_becomes_a_meta_learner() {
     let mut world = World::new();
     assert_eq!(world.join("two", 2), joined(2, 2));
     assert_eq!(world.join("two", 2), joined(2, 2), "the reply was lost");
@@ -90,7 +90,7 @@ fn a_new_node_gets_an_id_and_watches_meta_at_once() {
 }
 
 #[test]
-fn a_known_node_says_where_it_is_now_and_keeps_its_replica() {
+fn known_node_updates_its_address_and_keeps_its_replica() {
     let mut world = World::new();
     world.join("two", 2);
     world.apply(Command::SetNodeStatus(NodeId(2), NodeStatus::Draining));
@@ -156,7 +156,7 @@ fn a_node_that_lost_its_disk_is_another_node_under_its_old_name() {
 }
 
 #[test]
-fn refuses_to_join_who_does_not_belong_here() {
+fn rejects_invalid_and_conflicting_joins() {
     let mut world = World::new();
     world.join("two", 2);
     let refusal = world.refused(Command::Join(Join { grpc: "elsewhere:1".into(), ..join("two", 3) }));
@@ -175,20 +175,20 @@ fn refuses_to_join_who_does_not_belong_here() {
 }
 
 #[test]
-fn a_node_goes_when_it_holds_nothing_and_its_id_never_comes_back() {
+fn removal_checks_replicas_and_never_reuses_the_node_id() {
     let mut world = World::new();
     world.join("two", 2);
     let based_on = world.0.applied;
     let changes = vec![(shard(0), on(&[(10, 1), (12, 2)]))];
-    assert_eq!(world.apply(Command::Place { changes, based_on }), Answer::Done);
+    assert_eq!(world.apply(Command::Place { changes, based_on }), MetaReply::Done);
     let remove = |node, force| Command::RemoveNode { node: NodeId(node), force };
     let refusal = world.refused(remove(2, false));
     assert!(refusal.to_string().contains("holds replicas of 1 groups: drain it first"), "{refusal}");
     let refusal = world.refused(remove(1, true));
     assert!(refusal.to_string().contains("the only replica of 2 groups"), "{refusal}");
     assert_eq!(world.refused(remove(3, true)), Refusal::UnknownNode(NodeId(3)));
-    assert_eq!(world.apply(remove(2, true)), Answer::Done);
-    assert_eq!(world.apply(remove(2, true)), Answer::Done, "a repeat");
+    assert_eq!(world.apply(remove(2, true)), MetaReply::Done);
+    assert_eq!(world.apply(remove(2, true)), MetaReply::Done, "a repeat");
     assert_eq!(world.0.groups[&shard(0)], on(&[(10, 1)]));
     assert!(world.0.groups[&META].learners.is_empty());
     assert_eq!(world.join("two", 3), joined(3, 3));
@@ -201,9 +201,9 @@ fn a_placement_decided_on_an_older_state_changes_nothing() {
     world.join("two", 2);
     let based_on = world.0.applied;
     let place = |group, replica| Command::Place { changes: vec![(group, on(&[(replica, 2)]))], based_on };
-    assert_eq!(world.apply(place(shard(0), 12)), Answer::Done);
+    assert_eq!(world.apply(place(shard(0), 12)), MetaReply::Done);
     assert_eq!(world.refused(place(shard(0), 13)), Refusal::Stale(shard(0)));
-    assert_eq!(world.apply(place(shard(1), 14)), Answer::Done, "another group did not change");
+    assert_eq!(world.apply(place(shard(1), 14)), MetaReply::Done, "another group did not change");
     let both = vec![(shard(1), on(&[(15, 1)])), (shard(0), on(&[(16, 1)]))];
     let based_on = world.0.applied - 1;
     assert_eq!(world.refused(Command::Place { changes: both, based_on }), Refusal::Stale(shard(1)));
@@ -212,17 +212,17 @@ fn a_placement_decided_on_an_older_state_changes_nothing() {
 }
 
 #[test]
-fn nobody_takes_the_place_of_a_founder_before_its_group_has_begun() {
+fn initial_members_are_not_replaced_during_bootstrap() {
     let mut world = World::new();
     world.join("two", 2);
     let shards = vec![on(&[(30, 1)])];
-    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(5), shards }), Answer::Done);
+    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(5), shards }), MetaReply::Done);
     let group = shard_group(Epoch(5), ShardId(0));
     let place = |placement| Command::Place { changes: vec![(group, placement)], based_on: 99 };
     assert!(matches!(world.refused(place(on(&[(31, 2)]))), Refusal::Conflict(_)));
-    assert_eq!(world.apply(place(Placement::single(ReplicaId(30), NodeId(1)))), Answer::Done, "it may lead");
-    assert_eq!(world.apply(Command::Begun(vec![group])), Answer::Done);
-    assert_eq!(world.apply(place(on(&[(31, 2)]))), Answer::Done);
+    assert_eq!(world.apply(place(Placement::single(ReplicaId(30), NodeId(1)))), MetaReply::Done, "it may lead");
+    assert_eq!(world.apply(Command::Bootstrapped(vec![group])), MetaReply::Done);
+    assert_eq!(world.apply(place(on(&[(31, 2)]))), MetaReply::Done);
 }
 
 #[test]
@@ -252,7 +252,7 @@ fn a_new_epoch_takes_over_and_the_old_one_stays_until_it_is_retired() {
         |epoch, n| Command::Reshard { epoch: Epoch(epoch), shards: (0..n).map(|n| on(&[(30 + n, 1)])).collect() };
     assert!(matches!(world.refused(reshard(6, 3)), Refusal::Conflict(_)));
     assert!(matches!(world.refused(reshard(5, 0)), Refusal::Invalid(_)));
-    assert_eq!(world.apply(reshard(5, 3)), Answer::Done);
+    assert_eq!(world.apply(reshard(5, 3)), MetaReply::Done);
     assert!(matches!(world.refused(reshard(5, 3)), Refusal::Conflict(_)), "another one was faster");
     let epochs: Vec<_> = world.0.epochs.iter().map(|map| (map.epoch.0, map.shards)).collect();
     assert_eq!((epochs, world.0.shard_map.shards), (vec![(4, 2), (5, 3)], 3));
@@ -262,8 +262,8 @@ fn a_new_epoch_takes_over_and_the_old_one_stays_until_it_is_retired() {
     let shards = world.0.epochs[0].shards;
     for shard in 0..shards {
         assert_eq!(world.0.epochs.len(), 2, "shards of the old epoch are left");
-        assert_eq!(world.apply(emptied(4, shard)), Answer::Done);
+        assert_eq!(world.apply(emptied(4, shard)), MetaReply::Done);
     }
-    assert_eq!(world.apply(emptied(4, 0)), Answer::Done, "a repeat");
+    assert_eq!(world.apply(emptied(4, 0)), MetaReply::Done, "a repeat");
     assert_eq!((world.0.groups.len(), world.0.has_group(shard(0))), (4, false));
 }

@@ -84,7 +84,7 @@ impl Source for Numbered {
     }
 }
 
-fn ask(
+fn run_query(
     source: &Numbered,
     query: &str,
     helpers: &Arc<Helpers>,
@@ -96,8 +96,8 @@ fn ask(
     block_on(engine.query(source, &ast, TIMES, cancel))
 }
 
-fn plainly(source: &Numbered, query: &str, helpers: &Arc<Helpers>) -> Result<QueryResult, EvalError> {
-    ask(source, query, helpers, Limits::default(), &CancelToken::default())
+fn run_with_defaults(source: &Numbered, query: &str, helpers: &Arc<Helpers>) -> Result<QueryResult, EvalError> {
+    run_query(source, query, helpers, Limits::default(), &CancelToken::default())
 }
 
 #[test]
@@ -115,15 +115,15 @@ fn one_and_many_threads_agree_bit_for_bit() {
         "quantile_over_time(2, m[5m])",
         "histogram_count(m) or sum(m)",
     ] {
-        let alone = format!("{:?}", plainly(&source, query, &Helpers::new(0)));
+        let alone = format!("{:?}", run_with_defaults(&source, query, &Helpers::new(0)));
         for helpers in [Helpers::new(1), Helpers::new(7), Helpers::eager(1), Helpers::eager(3), Helpers::eager(50)] {
-            assert_eq!(format!("{:?}", plainly(&source, query, &helpers)), alone, "{query} {helpers:?}");
+            assert_eq!(format!("{:?}", run_with_defaults(&source, query, &helpers)), alone, "{query} {helpers:?}");
         }
     }
 }
 
 #[test]
-fn helpers_do_help() {
+fn helpers_are_used_only_for_large_queries() {
     let (all, helped) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (reads, count) = (Arc::clone(&all), Arc::clone(&helped));
     let on_read: OnRead = Arc::new(move |_| {
@@ -135,35 +135,35 @@ fn helpers_do_help() {
         Ok(())
     });
     let source = Numbered { series: 3000, on_read };
-    plainly(&source, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
+    run_with_defaults(&source, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
     assert!(helped.load(Ordering::Relaxed) > 0);
     let few = Numbered { series: 40, on_read: Arc::clone(&source.on_read) };
     helped.store(0, Ordering::Relaxed);
     all.store(0, Ordering::Relaxed);
-    plainly(&few, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
+    run_with_defaults(&few, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
     assert_eq!(helped.load(Ordering::Relaxed), 0, "too few series to use helpers");
 }
 
 #[test]
-fn the_first_error_in_the_order_of_series_is_the_one() {
+fn the_first_error_in_series_order_is_reported() {
     let on_read: OnRead = Arc::new(|number| match number {
         100 | 200 | 250 => Err(Error::new(Kind::Corrupt, format!("series {number}"))),
         _ => Ok(()),
     });
     let source = Numbered { series: 301, on_read };
-    let alone = plainly(&source, "sum(m)", &Helpers::new(0)).unwrap_err().to_string();
+    let alone = run_with_defaults(&source, "sum(m)", &Helpers::new(0)).unwrap_err().to_string();
     for _ in 0..20 {
-        let together = plainly(&source, "sum(m)", &Helpers::eager(3)).unwrap_err().to_string();
+        let together = run_with_defaults(&source, "sum(m)", &Helpers::eager(3)).unwrap_err().to_string();
         assert_eq!(together, alone);
     }
 }
 
 #[test]
-fn limits_strike_at_the_same_series() {
+fn limits_do_not_depend_on_the_number_of_threads() {
     let source = Numbered::plain(301);
     let with = |max_samples, helpers| {
         let limits = Limits { max_samples, ..Limits::default() };
-        ask(&source, "rate(m[5m])", &helpers, limits, &CancelToken::default())
+        run_query(&source, "rate(m[5m])", &helpers, limits, &CancelToken::default())
     };
     for max_samples in [50, 2_000, 20_000, 25_000] {
         for helpers in [Helpers::new(0), Helpers::eager(3)] {
@@ -173,9 +173,12 @@ fn limits_strike_at_the_same_series() {
     let peak = |helpers| with(40_000, helpers).unwrap().stats.peak_samples;
     assert_eq!(peak(Helpers::eager(3)), peak(Helpers::new(0)));
     let limits = Limits { max_bytes: 20_000, ..Limits::default() };
-    let bytes = ask(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
+    let bytes = run_query(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
     assert!(matches!(bytes, Err(EvalError::TooManyBytes { limit: 20_000 })), "{bytes:?}");
-    assert!(ask(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(), "runs shrink to fit");
+    assert!(
+        run_query(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(),
+        "runs shrink to fit"
+    );
 }
 
 #[test]
@@ -190,7 +193,7 @@ fn a_cancelled_query_ends_on_all_threads() {
         Ok(())
     });
     let source = Numbered { series: 5000, on_read };
-    let got = ask(&source, "sum(m)", &Helpers::eager(3), Limits::default(), &cancel);
+    let got = run_query(&source, "sum(m)", &Helpers::eager(3), Limits::default(), &cancel);
     assert!(matches!(got, Err(EvalError::Cancelled)), "{got:?}");
     assert!(reads.load(Ordering::Relaxed) < 200, "{}", reads.load(Ordering::Relaxed));
 }
@@ -208,15 +211,15 @@ fn a_panic_of_a_helper_is_an_error_of_the_query() {
     });
     let source = Numbered { series: 3000, on_read };
     let helpers = Helpers::eager(2);
-    let got = plainly(&source, "sum(m)", &helpers);
+    let got = run_with_defaults(&source, "sum(m)", &helpers);
     assert!(matches!(got, Err(EvalError::Panicked)), "{got:?}");
     assert_eq!(helpers.borrow(9).count, 2, "helpers were returned");
 }
 
 #[test]
 fn many_queries_at_once_never_have_more_helpers_than_there_are() {
-    let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (n, m) = (Arc::clone(&now), Arc::clone(&most));
+    let (now, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (n, m) = (Arc::clone(&now), Arc::clone(&peak));
     let on_read: OnRead = Arc::new(move |_| {
         if is_helper() {
             m.fetch_max(n.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
@@ -228,16 +231,16 @@ fn many_queries_at_once_never_have_more_helpers_than_there_are() {
     });
     let source = Numbered { series: 400, on_read };
     let helpers = Helpers::eager(2);
-    let alone = format!("{:?}", plainly(&Numbered::plain(400), "sum(m)", &Helpers::new(0)));
+    let alone = format!("{:?}", run_with_defaults(&Numbered::plain(400), "sum(m)", &Helpers::new(0)));
     std::thread::scope(|scope| {
         for _ in 0..6 {
             scope.spawn(|| {
                 for _ in 0..5 {
-                    assert_eq!(format!("{:?}", plainly(&source, "sum(m)", &helpers)), alone);
+                    assert_eq!(format!("{:?}", run_with_defaults(&source, "sum(m)", &helpers)), alone);
                 }
             });
         }
     });
-    assert!((1..=2).contains(&most.load(Ordering::SeqCst)), "{most:?}");
+    assert!((1..=2).contains(&peak.load(Ordering::SeqCst)), "{peak:?}");
     assert_eq!(helpers.borrow(9).count, 2);
 }

@@ -23,13 +23,13 @@ use crate::testkit::golden::golden;
 const TIMES: Times = Times::Range(StepGrid { start: 0, end: 300_000, step: 30_000 });
 
 /// A source restricted to some partitions. The label `n` determines the partition of a series.
-struct Parts<'a> {
+struct PartitionedSource<'a> {
     all: &'a MemorySource,
     partitions: &'a [u32],
     wanted: Vec<u32>,
 }
 
-impl Source for Parts<'_> {
+impl Source for PartitionedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
             let mut set = self.all.select(request).await?;
@@ -91,7 +91,7 @@ fn in_parts(query: &str, all: &MemorySource, partitions: &[u32], nodes: &[usize]
     let of = |node| (0..8).filter(|p| nodes[*p as usize % nodes.len()] == node).collect();
     let mut merged = Partials::new();
     for node in 1..4 {
-        let source = Parts { all, partitions, wanted: of(node) };
+        let source = PartitionedSource { all, partitions, wanted: of(node) };
         let fetched = block_on(engine.fetch(&source, &plan, &cancel)).unwrap();
         let partials = engine.partials(&plan, &fragments, fetched, &cancel, None)?;
         let mut reader = Reader::new(shapes.clone());
@@ -102,14 +102,14 @@ fn in_parts(query: &str, all: &MemorySource, partitions: &[u32], nodes: &[usize]
             merged.entry(fragment.node).or_default().push(partial);
         }
     }
-    let source = Parts { all, partitions, wanted: of(0) };
+    let source = PartitionedSource { all, partitions, wanted: of(0) };
     let fetched = block_on(engine.fetch(&source, &plan, &cancel)).unwrap();
     engine.evaluate_with(&plan, (fetched, merged), TIMES, &cancel, None)
 }
 
 fn alone(query: &str, all: &MemorySource, partitions: &[u32]) -> QueryResult {
     let ast = parse(query, ParseOptions::all()).unwrap();
-    let source = Parts { all, partitions, wanted: (0..8).collect() };
+    let source = PartitionedSource { all, partitions, wanted: (0..8).collect() };
     block_on(engine().query(&source, &ast, TIMES, &CancelToken::default())).unwrap()
 }
 
@@ -182,7 +182,7 @@ proptest! {
 }
 
 #[test]
-fn a_part_that_depends_on_others_says_so() {
+fn partials_that_depend_on_other_series_are_not_mergeable() {
     let all = data(&[vec![1.0; 20], vec![2.0; 20], vec![3.0; 20]], true);
     let refused = in_parts("sum(m_total)", &all, &[0, 1, 2], &[0, 1, 2]).unwrap_err();
     assert!(matches!(refused, EvalError::NotMergeable(_)), "{refused}");
@@ -200,7 +200,7 @@ fn a_part_that_depends_on_others_says_so() {
 }
 
 #[test]
-fn sums_of_partitions_keep_what_was_lost_in_each() {
+fn merged_sums_keep_the_compensation_of_each_partition() {
     // Each addition rounds to even.
     let values: Vec<Vec<f64>> = [1e16, 1.0, -1e16, 1.0].iter().map(|v| vec![*v]).collect();
     let sums: BTreeSet<u64> = [[0, 0, 0, 0], [0, 1, 2, 3], [3, 2, 1, 0], [0, 1, 0, 1]]

@@ -26,7 +26,7 @@ fn increase(hs: &[Arc<Histogram>], range: i64) -> (Option<f64>, Findings) {
 }
 
 #[test]
-fn an_increase_adds_what_resets_lost() {
+fn increase_corrects_for_resets() {
     // 10 → 12, reset to 1, → 4 gives 4 − 10 + 12, extrapolated from 3 to 4 minutes. The open edge excludes the first
     // sample.
     assert_eq!(increase(&counts(&[0.0, 10.0, 12.0, 1.0, 4.0]), 240_000).0, Some(6.0 * (3.0 + 1.0) / 3.0));
@@ -34,7 +34,7 @@ fn an_increase_adds_what_resets_lost() {
 }
 
 #[test]
-fn a_first_sample_before_a_reset_counts_for_nothing() {
+fn a_first_sample_before_a_reset_is_treated_as_zero() {
     let mut hs = counts(&[9.0, 1.0, 3.0]);
     hs[0] = Arc::new(Histogram { schema: -53, custom_values: vec![1.0], ..(*hs[0]).clone() });
     // From 0 to 3 in two minutes, extrapolated by one millisecond.

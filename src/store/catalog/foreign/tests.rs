@@ -13,20 +13,20 @@ use crate::model::TenantId;
 use crate::store::catalog::actions::{TableRules, commit_lines, table_lines};
 use crate::store::catalog::tests::files_of_flush;
 use crate::store::catalog::{TableSchema, TableSnapshot, Tables, write_version};
-use crate::store::layout::Spelling;
+use crate::store::layout::DirEncoding;
 use crate::store::metrics::Metrics;
 
-const THEIRS: &str = r#"{"commitInfo":{"engineInfo":"delta-rs:1.6","operation":"OPTIMIZE"}}"#;
+const FOREIGN_COMMIT_INFO: &str = r#"{"commitInfo":{"engineInfo":"delta-rs:1.6","operation":"OPTIMIZE"}}"#;
 
 fn dir() -> TableDir {
-    TableDir::new(&TenantId::new("team-1").unwrap(), Spelling::At)
+    TableDir::new(&TenantId::new("team-1").unwrap(), DirEncoding::At)
 }
 
 fn schema(rules: Option<TableRules>) -> TableSchema {
     TableSchema { version: 2, json: r#"{"type":"struct","fields":[]}"#.into(), rules }
 }
 
-async fn write_ours(bucket: &Bucket, versions: std::ops::Range<u64>) {
+async fn write_flushes(bucket: &Bucket, versions: std::ops::Range<u64>) {
     for version in versions {
         let mut lines = commit_lines("shard-1-3", version, 1000, &files_of_flush(version), &[]);
         if version == 0 {
@@ -41,9 +41,9 @@ async fn write_ours(bucket: &Bucket, versions: std::ops::Range<u64>) {
 }
 
 /// Simulates another tool's compaction: replaces the files of flush number `flush` with one foreign file.
-async fn write_theirs(bucket: &Bucket, version: u64, of: u64) {
-    let mut text = THEIRS.to_owned();
-    for add in files_of_flush(of) {
+async fn write_foreign_commit(bucket: &Bucket, version: u64, flush: u64) {
+    let mut text = FOREIGN_COMMIT_INFO.to_owned();
+    for add in files_of_flush(flush) {
         let path = add.file.relative();
         text += &format!("\n{{\"remove\":{{\"path\":\"{path}\",\"deletionTimestamp\":1,\"dataChange\":false}}}}");
     }
@@ -55,7 +55,7 @@ async fn write_theirs(bucket: &Bucket, version: u64, of: u64) {
 }
 
 /// Writes a checkpoint of `snapshot` with an `add` field that only other tools write.
-async fn write_their_checkpoint(bucket: &Bucket, snapshot: &TableSnapshot) {
+async fn write_foreign_checkpoint(bucket: &Bucket, snapshot: &TableSnapshot) {
     checkpoint::write(bucket, snapshot).await.unwrap();
     let key = layout::checkpoint(&dir(), snapshot.version().unwrap());
     let bytes = bucket.get(&key).await.unwrap();
@@ -85,80 +85,80 @@ async fn latest(bucket: &Bucket) -> Arc<TableSnapshot> {
 }
 
 #[tokio::test]
-async fn a_commit_of_another_tool_is_named_and_taken_back() {
+async fn foreign_commits_are_reported_and_undone() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_ours(&bucket, 0..3).await;
+    write_flushes(&bucket, 0..3).await;
     assert!(find(&bucket, &dir()).await.unwrap().commits.is_empty());
     assert_eq!(latest(&bucket).await.foreign(), None);
     // One foreign commit between Metrolith's, as if a cluster had been bootstrapped on top of it, and two at the end.
-    write_theirs(&bucket, 3, 0).await;
-    write_ours(&bucket, 4..6).await;
-    write_theirs(&bucket, 6, 1).await;
-    write_theirs(&bucket, 7, 2).await;
+    write_foreign_commit(&bucket, 3, 0).await;
+    write_flushes(&bucket, 4..6).await;
+    write_foreign_commit(&bucket, 6, 1).await;
+    write_foreign_commit(&bucket, 7, 2).await;
     let damaged = latest(&bucket).await;
     assert_eq!(damaged.blocks().len(), 2, "three of five blocks were removed");
-    let named = damaged.foreign().unwrap();
-    assert_eq!((named.version, named.writer.as_str()), (3, "delta-rs:1.6 (OPTIMIZE)"));
+    let reported = damaged.foreign().unwrap();
+    assert_eq!((reported.version, reported.writer.as_str()), (3, "delta-rs:1.6 (OPTIMIZE)"));
     checkpoint::write(&bucket, &damaged).await.unwrap();
 
     let found = find(&bucket, &dir()).await.unwrap();
     assert_eq!(found.commits.iter().map(|commit| commit.version).collect::<Vec<_>>(), [3, 6, 7]);
     assert_eq!((found.added.len(), found.lost.len()), (3, 0));
     undo(&bucket, &dir(), &found).await.unwrap();
-    let mended = latest(&bucket).await;
-    assert_eq!((mended.version(), mended.blocks().len(), mended.foreign()), (Some(5), 5, None));
+    let repaired = latest(&bucket).await;
+    assert_eq!((repaired.version(), repaired.blocks().len(), repaired.foreign()), (Some(5), 5, None));
     undo(&bucket, &dir(), &found).await.unwrap();
     assert!(find(&bucket, &dir()).await.unwrap().commits.is_empty());
-    assert_eq!(latest(&bucket).await.blocks(), mended.blocks(), "undo is idempotent");
+    assert_eq!(latest(&bucket).await.blocks(), repaired.blocks(), "undo is idempotent");
 }
 
 #[tokio::test]
-async fn files_that_are_gone_are_named() {
+async fn lost_files_are_reported() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_ours(&bucket, 0..2).await;
-    write_theirs(&bucket, 2, 0).await;
-    let gone = &files_of_flush(0)[1].file;
-    bucket.delete(&gone.key(&dir())).await.unwrap();
-    assert_eq!(find(&bucket, &dir()).await.unwrap().lost, [gone.relative()]);
+    write_flushes(&bucket, 0..2).await;
+    write_foreign_commit(&bucket, 2, 0).await;
+    let deleted = &files_of_flush(0)[1].file;
+    bucket.delete(&deleted.key(&dir())).await.unwrap();
+    assert_eq!(find(&bucket, &dir()).await.unwrap().lost, [deleted.relative()]);
 }
 
 #[tokio::test]
-async fn a_table_that_began_with_another_tool_is_left_alone() {
+async fn undo_rejects_a_table_created_by_another_tool() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_theirs(&bucket, 0, 0).await;
+    write_foreign_commit(&bucket, 0, 0).await;
     let found = find(&bucket, &dir()).await.unwrap();
     assert!(undo(&bucket, &dir(), &found).await.unwrap_err().to_string().contains("not from Metrolith"));
     assert!(bucket.exists(&layout::log_entry(&dir(), 0)).await.unwrap());
 }
 
 #[tokio::test]
-async fn another_tools_checkpoint_is_used_only_where_the_log_was_shortened() {
+async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_ours(&bucket, 0..4).await;
-    let whole = latest(&bucket).await;
+    write_flushes(&bucket, 0..4).await;
+    let intact = latest(&bucket).await;
     // A foreign checkpoint that lacks one flush, at a version that Metrolith wrote.
-    let mut theirs = (*whole).clone();
+    let mut theirs = (*intact).clone();
     theirs.files.retain(|path, _| files_of_flush(0).iter().all(|add| add.file.relative() != *path));
-    write_their_checkpoint(&bucket, &theirs).await;
-    assert_eq!(latest(&bucket).await.blocks(), whole.blocks());
+    write_foreign_checkpoint(&bucket, &theirs).await;
+    assert_eq!(latest(&bucket).await.blocks(), intact.blocks());
     for version in 0..3 {
         bucket.delete(&layout::log_entry(&dir(), version)).await.unwrap();
     }
     assert_eq!(latest(&bucket).await.blocks().len(), 3, "falls back to the foreign checkpoint");
     // A Metrolith checkpoint is preferred even if it is older.
-    write_ours(&bucket, 4..5).await;
-    checkpoint::write(&bucket, &whole).await.unwrap();
+    write_flushes(&bucket, 4..5).await;
+    checkpoint::write(&bucket, &intact).await.unwrap();
     theirs.set_version(4);
-    write_their_checkpoint(&bucket, &theirs).await;
+    write_foreign_checkpoint(&bucket, &theirs).await;
     assert_eq!(latest(&bucket).await.blocks().len(), 5);
 }
 
 #[tokio::test]
-async fn another_tools_checkpoint_of_a_version_on_its_way_is_not_taken_for_ours() {
+async fn checkpoint_of_a_pending_version_is_ignored() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_ours(&bucket, 0..3).await;
+    write_flushes(&bucket, 0..3).await;
     let mut theirs = (*latest(&bucket).await).clone();
-    write_theirs(&bucket, 3, 0).await;
+    write_foreign_commit(&bucket, 3, 0).await;
     theirs.files.clear();
     theirs.set_version(3);
     checkpoint::write(&bucket, &theirs).await.unwrap();
@@ -168,9 +168,9 @@ async fn another_tools_checkpoint_of_a_version_on_its_way_is_not_taken_for_ours(
 }
 
 #[tokio::test]
-async fn checkpoints_say_who_may_write_the_table() {
+async fn checkpoints_preserve_writer_features() {
     let bucket = Bucket::open("memory://").unwrap();
-    write_ours(&bucket, 0..2).await;
+    write_flushes(&bucket, 0..2).await;
     let snapshot = latest(&bucket).await;
     let features = snapshot.protocol.as_ref().and_then(|protocol| protocol.writer_features.clone());
     assert_eq!(features.as_deref(), Some(&["metrolith".to_owned()][..]));

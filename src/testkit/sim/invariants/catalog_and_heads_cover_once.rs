@@ -28,32 +28,32 @@ use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
 
 /// Group, window start and generation.
-type Part = (GroupId, i64, u32);
+type WindowGeneration = (GroupId, i64, u32);
 
 /// Pairs of client and timestamp.
 type Samples = BTreeSet<(u64, i64)>;
 
 /// All blocks that the catalog has ever listed.
 #[derive(Default)]
-pub(in super::super) struct Flushed {
+pub(in super::super) struct FlushedBlocks {
     seen: BTreeSet<BlockName>,
-    parts: BTreeMap<Part, BlockName>,
+    parts: BTreeMap<WindowGeneration, BlockName>,
 }
 
-impl Flushed {
+impl FlushedBlocks {
     /// Returns the number of blocks seen.
     pub(in super::super) fn count(&self) -> usize {
         self.seen.len()
     }
 
     /// Records the block of a window generation. Returns the earlier block if another one already holds it.
-    fn twice(&mut self, part: Part, name: &BlockName) -> Option<BlockName> {
+    fn twice(&mut self, part: WindowGeneration, name: &BlockName) -> Option<BlockName> {
         let first = self.parts.entry(part).or_insert_with(|| name.clone());
         (first != name).then(|| first.clone())
     }
 }
 
-fn part_of(block: &Block) -> Option<Part> {
+fn generation_of(block: &Block) -> Option<WindowGeneration> {
     let (epoch, shard) = block.tags.epoch.zip(block.tags.shard)?;
     Some((shard_group(epoch, shard), block.tags.window_start, block.tags.generation))
 }
@@ -68,14 +68,14 @@ pub(in super::super) async fn observe(world: &World) {
         for file in &block.files {
             let size = world.bucket.store.head(&file.key).await.map_or(0, |found| found.size);
             if size != file.size {
-                let how = format!("{} has {size} of {} bytes", file.key, file.size);
-                world.violated("catalog_and_heads_cover_once", how);
+                let details = format!("{} has {size} of {} bytes", file.key, file.size);
+                world.violated("catalog_and_heads_cover_once", details);
             }
         }
-        let twice = part_of(block).and_then(|part| world.flushed.lock().twice(part, &block.name));
+        let twice = generation_of(block).and_then(|part| world.flushed.lock().twice(part, &block.name));
         if let Some(first) = twice {
-            let how = format!("{first} and {} hold the same window generation", block.name);
-            world.violated("catalog_and_heads_cover_once", how);
+            let details = format!("{first} and {} hold the same window generation", block.name);
+            world.violated("catalog_and_heads_cover_once", details);
         }
     }
 }
@@ -85,13 +85,13 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     // Read heads first, so that a concurrent flush shows up in both places rather than in neither.
     let mut heads: BTreeMap<GroupId, Samples> = BTreeMap::new();
     for (node, shard) in replicas {
-        let held = look(world, *node, shard);
+        let held = check_head(world, *node, shard);
         // A sample counts only if every replica has it.
         let all = heads.entry(shard.group.id()).or_insert_with(|| held.clone());
         all.retain(|sample| held.contains(sample));
     }
     let Some(table) = world.table_in_bucket().await else { return };
-    replaced(world, table.version()).await;
+    check_compactions(world, table.version()).await;
     let stored = stored(world, &table).await;
     for client in 0..CLIENTS {
         let promised = world.history.lock().promised(client, TimeRange::all());
@@ -105,7 +105,7 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
 }
 
 /// Checks that no compaction up to version `newest` added more samples than it removed.
-async fn replaced(world: &World, newest: Option<u64>) {
+async fn check_compactions(world: &World, newest: Option<u64>) {
     let Some(newest) = newest else { return };
     let (tables, mut before) = (world.bucket.tables(), BTreeMap::new());
     for version in 0..=newest {
@@ -122,15 +122,15 @@ async fn replaced(world: &World, newest: Option<u64>) {
         let removed: u64 =
             before.iter().filter(|(name, _)| !live.contains_key(*name)).map(|(_, samples)| samples).sum();
         if added > removed {
-            let how = format!("version {version} merges {removed} samples into {added}");
-            world.violated("catalog_and_heads_cover_once", how);
+            let details = format!("version {version} merges {removed} samples into {added}");
+            world.violated("catalog_and_heads_cover_once", details);
         }
         before = live;
     }
 }
 
 /// Returns a head's samples, and checks that none of its open windows is already in the table.
-fn look(world: &World, node: u64, shard: &Shard) -> Samples {
+fn check_head(world: &World, node: u64, shard: &Shard) -> Samples {
     let group = shard.group.id();
     for window in shard.state.read().head.windows().iter().filter(|window| window.state == WindowState::Open) {
         if let Some(block) = world.flushed.lock().parts.get(&(group, window.start, window.generation)) {

@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::super::faults::aimed;
+use super::super::faults::maybe_crash;
 use super::super::world::World;
 use crate::alerting::GroupKey;
 use crate::alerting::machine::encode;
 use crate::alerting::owners::Owners;
-use crate::alerting::state::{Alert, Position, RuleGroup, RuleState, State};
+use crate::alerting::state::{Alert, RuleGroup, RuleState, State, StepPosition};
 use crate::model::{Labels, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
@@ -26,7 +26,7 @@ use crate::rules::file::RuleKind;
 const EARLY_MS: i64 = 1_000;
 
 /// The value bits of rule samples, by series and timestamp.
-pub(in super::super) type Results = BTreeMap<(Labels, i64), u64>;
+pub(in super::super) type RuleSamples = BTreeMap<(Labels, i64), u64>;
 
 /// All decisions so far.
 #[derive(Default)]
@@ -34,10 +34,10 @@ pub(in super::super) struct Decisions {
     /// For each log index, the first node seen at it and the digest of its state.
     states: BTreeMap<u64, (u64, u64)>,
     /// Each group after each of its steps.
-    groups: BTreeMap<GroupKey, BTreeMap<Position, Arc<RuleGroup>>>,
+    groups: BTreeMap<GroupKey, BTreeMap<StepPosition, Arc<RuleGroup>>>,
     /// Decided samples that must be stored by now, and those of each group's last step.
-    written: Results,
-    last: BTreeMap<GroupKey, Results>,
+    written: RuleSamples,
+    last: BTreeMap<GroupKey, RuleSamples>,
 }
 
 impl Decisions {
@@ -51,8 +51,8 @@ impl Decisions {
         let digest = hash.digest();
         let (first, known) = *self.states.entry(state.applied).or_insert((node, digest));
         if known != digest {
-            let how = format!("entry {}: the states of nodes {node} and {first} differ", state.applied);
-            world.violated("equal_machines", how);
+            let details = format!("entry {}: the states of nodes {node} and {first} differ", state.applied);
+            world.violated("equal_machines", details);
         }
         for (key, group) in &state.groups {
             let decided = self.groups.entry(key.clone()).or_default();
@@ -62,30 +62,30 @@ impl Decisions {
             let before =
                 decided.insert(at, Arc::clone(group)).or_else(|| decided.range(..at).next_back().map(|d| d.1.clone()));
             if at.slot > world.now_ms() + EARLY_MS {
-                let how = format!("{}: slot {} is decided at {}", key.name, at.slot, world.now_ms());
-                world.violated("slots_have_come", how);
+                let details = format!("{}: slot {} is decided at {}", key.name, at.slot, world.now_ms());
+                world.violated("slots_have_come", details);
             }
-            if let Some(last) = self.last.insert(key.clone(), Results::new()) {
+            if let Some(last) = self.last.insert(key.clone(), RuleSamples::new()) {
                 self.written.extend(last);
             }
             if let Some(before) = before {
-                if before.jump != group.jump {
+                if before.gap != group.gap {
                     world.count("slots skipped");
                     continue;
                 }
                 check(world, key, &before, group, at);
             }
             self.last.insert(key.clone(), results(group, at));
-            if let Some(owner) = Owners::of(state).of_group(key) {
+            if let Some(owner) = Owners::of(state).owner_of(key) {
                 let world = Arc::clone(world);
                 // The owner has not received the reply yet, so it has written nothing.
-                tokio::spawn(async move { aimed(&world, owner.0, 10, "after a decision") });
+                tokio::spawn(async move { maybe_crash(&world, owner.0, 10, "after a decision") });
             }
         }
     }
 
     /// Returns the samples that every later read must return.
-    pub(in super::super) fn written(&self) -> Results {
+    pub(in super::super) fn written(&self) -> RuleSamples {
         self.written.clone()
     }
 
@@ -96,7 +96,7 @@ impl Decisions {
     }
 }
 
-fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: Position) {
+fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
     let next = before.next(key);
     if next != Some(at) {
         world.violated("no_gap", format!("{}: {at:?} was decided, expected {next:?}", key.name));
@@ -137,8 +137,8 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
 /// Returns a rule's alert times before an evaluation. While senders catch up, time during which a pending alert is
 /// absent from the result does not count towards its `for` duration.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> Alerts {
-    let last = before.rules[rule].evaluated_at.max(before.jump.map(|jump| jump.to));
-    let unseen = last.filter(|_| before.is_blind(slot)).map(|last| slot - last);
+    let last = before.rules[rule].evaluated_at.max(before.gap.map(|jump| jump.to));
+    let unseen = last.filter(|_| before.may_miss_samples(slot)).map(|last| slot - last);
     let time = |(labels, alert): (&Labels, &Alert)| {
         let mut times = alert.times;
         let held = unseen.map(|unseen| times.active_at + unseen).filter(|_| times.state() == AlertState::Pending);
@@ -151,8 +151,8 @@ fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> 
 }
 
 /// Returns the samples of a step. If two rules produce the same series, the first wins.
-fn results(group: &RuleGroup, at: Position) -> Results {
-    let (mut results, t) = (Results::new(), at.slot - group.definition.query_offset_ms);
+fn results(group: &RuleGroup, at: StepPosition) -> RuleSamples {
+    let (mut results, t) = (RuleSamples::new(), at.slot - group.definition.query_offset_ms);
     for number in group.definition.step(at.step) {
         let rule = &group.rules[number];
         if rule.error.is_some() || rule.written_t != Some(t) {

@@ -20,10 +20,10 @@ impl EqualHeads {
             for node in 1..=NODES {
                 let Some(shard) = world.shard(node, group) else { continue };
                 let (index, digest) = (shard.group.applied_index(), digest(&shard));
-                let (first, held) = *self.0.entry((group, index)).or_insert((node, digest));
-                if held != digest {
-                    let how = format!("group {group} at {index}: the heads of nodes {node} and {first} differ");
-                    world.violated("equal_heads", how);
+                let (first, expected) = *self.0.entry((group, index)).or_insert((node, digest));
+                if expected != digest {
+                    let details = format!("group {group} at {index}: the heads of nodes {node} and {first} differ");
+                    world.violated("equal_heads", details);
                 }
             }
         }

@@ -13,8 +13,9 @@ pub(super) fn observe(world: &World) {
             let oldest = shard.state.read().head.windows().iter().map(|window| window.start).min();
             if let Some(oldest) = oldest.filter(|start| *start < BEGIN_MS - OLDEST_MS) {
                 let hours = (BEGIN_MS - oldest) / 3_600_000;
-                let how = format!("group {group}, node {node}: a window is {hours} h older than the start of the run");
-                world.violated("heads_are_recent", how);
+                let details =
+                    format!("group {group}, node {node}: a window is {hours} h older than the start of the run");
+                world.violated("heads_are_recent", details);
             }
         }
     }

@@ -19,9 +19,9 @@ impl Leaders {
             process
         });
         if *known != process {
-            let how = format!("group {group}, {candidacy:?}: processes {known:?} and {process:?} are both leader");
+            let details = format!("group {group}, {candidacy:?}: processes {known:?} and {process:?} are both leader");
             *known = process;
-            world.violated("leaders_are_elected", how);
+            world.violated("leaders_are_elected", details);
         }
     }
 }

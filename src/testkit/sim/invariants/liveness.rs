@@ -17,14 +17,14 @@ use crate::model::TimeRange;
 use crate::raft::GroupId;
 
 /// The time limit for each stage: serving all clients, converging, reading.
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 /// Waits until every client and every node has completed a write.
 pub(in super::super) async fn check(world: &Arc<World>) {
     let healed = Instant::now();
     loop {
-        let answered = world.answered.lock().clone();
+        let answered = world.last_acked.lock().clone();
         let (clients, nodes): (BTreeSet<u64>, BTreeSet<u64>) =
             answered.into_iter().filter(|(_, at)| *at > healed).map(|(who, _)| who).unzip();
         let waiting: Vec<u64> = (0..CLIENTS).filter(|client| !clients.contains(client)).collect();
@@ -32,7 +32,7 @@ pub(in super::super) async fn check(world: &Arc<World>) {
         if waiting.is_empty() && idle.is_empty() {
             return;
         }
-        if healed.elapsed() > WITHIN {
+        if healed.elapsed() > TIMEOUT {
             world.violated("liveness", format!("clients {waiting:?} are not served, nodes {idle:?} serve none"));
             return;
         }
@@ -41,20 +41,20 @@ pub(in super::super) async fn check(world: &Arc<World>) {
 }
 
 /// Waits until all replicas match their placement and have caught up, and returns them; `None` on timeout.
-pub(super) async fn settled(world: &Arc<World>) -> Option<Vec<(u64, Arc<Shard>)>> {
+pub(super) async fn converged(world: &Arc<World>) -> Option<Vec<(u64, Arc<Shard>)>> {
     let began = Instant::now();
     loop {
         let state = world.decided();
         let all: Result<Vec<_>, String> =
             world.groups().into_iter().map(|group| of_group(world, group, &state)).collect();
-        let why = match all {
+        let reason = match all {
             Ok(_) if state.epochs.len() > 1 => "an ended epoch does not retire".to_owned(),
             Ok(_) if state.backlog().0 > 0 => "the catalog is not in the bucket".to_owned(),
             Ok(all) => return Some(all.into_iter().flatten().collect()),
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        if began.elapsed() > WITHIN {
-            world.violated("liveness", why);
+        if began.elapsed() > TIMEOUT {
+            world.violated("liveness", reason);
             return None;
         }
         tokio::time::sleep(POLL).await;
@@ -63,7 +63,7 @@ pub(super) async fn settled(world: &Arc<World>) -> Option<Vec<(u64, Arc<Shard>)>
 
 /// Returns the replicas of a group, or the reason why it has not converged.
 fn of_group(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Arc<Shard>)>, String> {
-    let not = |what: &str| format!("group {group}: {what}");
+    let not = |problem: &str| format!("group {group}: {problem}");
     let wanted = state.groups.get(&group).ok_or_else(|| not("has no placement"))?;
     let (node, leader) = world.leader(group).ok_or_else(|| not("has no leader"))?;
     if world.compares_clocks && world.nodes[&node].clock.skew_ms().abs() > CLOCK_TOLERANCE_MS {
@@ -86,12 +86,12 @@ fn of_group(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Ar
 }
 
 /// Reads every client's samples through every node, retrying until each read succeeds.
-pub(super) async fn every_node_answers(world: &Arc<World>) {
+pub(super) async fn read_from_every_node(world: &Arc<World>) {
     let began = Instant::now();
     for (node, client) in (1..=NODES).flat_map(|node| (0..CLIENTS).map(move |client| (node, client))) {
-        while let Err(why) = reads_see_acks::check(world, node, client, TimeRange::all()).await {
-            if began.elapsed() > WITHIN {
-                return world.violated("liveness", format!("node {node} cannot serve a read: {why}"));
+        while let Err(reason) = reads_see_acks::check(world, node, client, TimeRange::all()).await {
+            if began.elapsed() > TIMEOUT {
+                return world.violated("liveness", format!("node {node} cannot serve a read: {reason}"));
             }
             tokio::time::sleep(POLL).await;
         }

@@ -15,7 +15,7 @@ pub(super) mod settled_stays;
 
 use std::sync::Arc;
 
-pub(super) use catalog_and_heads_cover_once::Flushed;
+pub(super) use catalog_and_heads_cover_once::FlushedBlocks;
 pub(super) use decisions::Decisions;
 pub(super) use equal_heads::EqualHeads;
 pub(super) use leaders_are_elected::Leaders;
@@ -51,10 +51,10 @@ pub(super) async fn observe(world: &World) {
 
 /// Checks the invariants that hold once the cluster has converged.
 pub(super) async fn at_the_end(world: &Arc<World>) {
-    if let Some(replicas) = liveness::settled(world).await {
+    if let Some(replicas) = liveness::converged(world).await {
         observe(world).await;
         catalog_and_heads_cover_once::check(world, &replicas).await;
-        liveness::every_node_answers(world).await;
+        liveness::read_from_every_node(world).await;
         limits_are_exact::check(world).await;
         rulers_go_on::check(world).await;
     }

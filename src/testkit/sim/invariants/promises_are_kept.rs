@@ -12,17 +12,17 @@ pub(in super::super) struct Promises(BTreeMap<(u64, u64), Candidacy>);
 
 impl Promises {
     /// Records the vote in a replica's response to a candidate.
-    pub(in super::super) fn made(&mut self, world: &World, group: u64, replica: u64, promise: Candidacy) {
+    pub(in super::super) fn record(&mut self, world: &World, group: u64, replica: u64, promise: Candidacy) {
         let highest = self.0.entry((group, replica)).or_insert(promise);
         if promise < *highest {
-            let how = format!("group {group}, replica {replica:x}: promised {highest:?}, then {promise:?}");
-            world.violated("promises_are_kept", how);
+            let details = format!("group {group}, replica {replica:x}: promised {highest:?}, then {promise:?}");
+            world.violated("promises_are_kept", details);
         }
         *highest = promise.max(*highest);
     }
 
     /// Checks the vote that a restarted node recovered from its log.
-    pub(in super::super) fn found(
+    pub(in super::super) fn check_recovered(
         &self,
         world: &World,
         group: GroupId,
@@ -31,8 +31,8 @@ impl Promises {
     ) {
         let Some(replica) = replica else { return };
         if let Some(promised) = self.0.get(&(group.0, replica.0)).filter(|promised| vote.as_ref() < Some(promised)) {
-            let how = format!("group {group}, replica {replica}: promised {promised:?}, its log has {vote:?}");
-            world.violated("promises_are_kept", how);
+            let details = format!("group {group}, replica {replica}: promised {promised:?}, its log has {vote:?}");
+            world.violated("promises_are_kept", details);
         }
     }
 }

@@ -10,7 +10,7 @@ use super::super::world::World;
 use crate::error::Kind;
 use crate::model::TimeRange;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads a client's samples from a node and checks them. `Err` gives the reason why the read did not complete.
 pub(in super::super) async fn check(
@@ -21,12 +21,12 @@ pub(in super::super) async fn check(
 ) -> Result<(), String> {
     let running = world.running(node).ok_or("node is down")?;
     let promised = world.history.lock().promised(client, range);
-    let answer = tokio::time::timeout(PATIENCE, select(&running, client, range)).await;
+    let result = tokio::time::timeout(READ_TIMEOUT, select(&running, client, range)).await;
     if !running.alive.load(Ordering::Relaxed) {
         // A node that crashed meanwhile could not have responded.
         return Err("node crashed".to_owned());
     }
-    let read = match answer.map_err(|_| "read timed out")? {
+    let read = match result.map_err(|_| "read timed out")? {
         Ok(read) => read,
         Err(e) if matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => return Err(e.message),
         Err(e) => {
@@ -42,8 +42,8 @@ pub(in super::super) async fn check(
         world.violated("reads_see_acks", format!("node {node}, client {client}: {n} of {of} not seen, first {first}"));
     }
     let mut history = world.history.lock();
-    if let Some(how) = history.phantom(client, &read) {
-        world.violated("nothing_twice_or_unwritten", format!("node {node}: {how}"));
+    if let Some(details) = history.phantom(client, &read) {
+        world.violated("nothing_twice_or_unwritten", format!("node {node}: {details}"));
     }
     history.read(client, &read);
     Ok(())

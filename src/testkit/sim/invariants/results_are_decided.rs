@@ -11,19 +11,19 @@ use super::super::world::World;
 use crate::error::Kind;
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads all rule results from a node and checks them. `Err` gives the reason why the read did not complete.
 pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(), String> {
     let running = world.running(node).ok_or("node is down")?;
     let written = world.decisions.lock().written();
     let matcher = Matcher::new(METRIC_NAME, MatchOp::Regex, "r:.+|ALERTS.*").map_err(|e| e.to_string())?;
-    let asked = select_of(&running, tenant(), matcher, TimeRange::all());
-    let answer = tokio::time::timeout(PATIENCE, asked).await.map_err(|_| "read timed out")?;
+    let request = select_of(&running, tenant(), matcher, TimeRange::all());
+    let result = tokio::time::timeout(READ_TIMEOUT, request).await.map_err(|_| "read timed out")?;
     if !running.alive.load(Ordering::Relaxed) {
         return Err("node crashed".to_owned());
     }
-    let read = match answer {
+    let read = match result {
         Ok(read) => read,
         Err(e) if matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => return Err(e.message),
         Err(e) => {

@@ -9,15 +9,15 @@ use tokio::time::Instant;
 
 use super::super::world::{NODES, World};
 use super::results_are_decided;
-use crate::alerting::notify::shown_time;
+use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
 
 /// The time limit for groups to reach their newest slot.
-const WITHIN: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for Alertmanagers to be up to date; alerts are resent every minute.
-const TOLD_WITHIN: Duration = Duration::from_secs(130);
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(130);
 /// The maximum age of a group's newest slot, in milliseconds.
 const LATE_MS: i64 = 3_000;
 const POLL: Duration = Duration::from_millis(100);
@@ -27,24 +27,24 @@ pub(in super::super) async fn check(world: &Arc<World>) {
     if !world.has_rules() {
         return;
     }
-    wait(world, "goes_on", WITHIN, are_newest).await;
+    wait(world, "goes_on", CATCH_UP_TIMEOUT, are_caught_up).await;
     let began = Instant::now();
     for node in 1..=NODES {
-        while let Err(why) = results_are_decided::check(world, node).await {
-            if began.elapsed() > WITHIN {
-                return world.violated("goes_on", format!("node {node} cannot serve rule results: {why}"));
+        while let Err(reason) = results_are_decided::check(world, node).await {
+            if began.elapsed() > CATCH_UP_TIMEOUT {
+                return world.violated("goes_on", format!("node {node} cannot serve rule results: {reason}"));
             }
             tokio::time::sleep(POLL).await;
         }
     }
-    wait(world, "told", TOLD_WITHIN, are_told).await;
+    wait(world, "told", NOTIFY_TIMEOUT, are_notified).await;
 }
 
-async fn wait(world: &World, name: &'static str, within: Duration, holds: fn(&World) -> Result<(), String>) {
+async fn wait(world: &World, name: &'static str, timeout: Duration, holds: fn(&World) -> Result<(), String>) {
     let began = Instant::now();
-    while let Err(why) = holds(world) {
-        if began.elapsed() > within {
-            return world.violated(name, why);
+    while let Err(reason) = holds(world) {
+        if began.elapsed() > timeout {
+            return world.violated(name, reason);
         }
         tokio::time::sleep(POLL).await;
     }
@@ -57,7 +57,7 @@ fn groups(world: &World) -> Vec<Arc<RuleGroup>> {
     newest.map(|rules| rules.client.state.read().groups.values().cloned().collect()).unwrap_or_default()
 }
 
-fn are_newest(world: &World) -> Result<(), String> {
+fn are_caught_up(world: &World) -> Result<(), String> {
     let (groups, now) = (groups(world), world.now_ms());
     if groups.is_empty() {
         return Err("there are no rules".into());
@@ -68,12 +68,12 @@ fn are_newest(world: &World) -> Result<(), String> {
     })
 }
 
-fn are_told(world: &World) -> Result<(), String> {
-    let (mut firing, now) = (BTreeMap::new(), shown_time(world.now_ms()));
+fn are_notified(world: &World) -> Result<(), String> {
+    let (mut firing, now) = (BTreeMap::new(), format_timestamp(world.now_ms()));
     for group in groups(world) {
         for (labels, alert) in group.rules.iter().flat_map(|rule| &rule.alerts) {
             if alert.times.state() == AlertState::Firing {
-                firing.insert(shown(labels), alert.times.fired_at.map(shown_time).unwrap_or_default());
+                firing.insert(labels_json(labels), alert.times.fired_at.map(format_timestamp).unwrap_or_default());
             }
         }
     }
@@ -89,7 +89,7 @@ fn are_told(world: &World) -> Result<(), String> {
 }
 
 /// Formats labels as they are sent to Alertmanager.
-fn shown(labels: &Labels) -> String {
+fn labels_json(labels: &Labels) -> String {
     let labels: BTreeMap<&str, &str> = labels.iter().collect();
     serde_json::json!(labels).to_string()
 }

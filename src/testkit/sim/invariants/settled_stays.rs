@@ -10,15 +10,15 @@ use super::super::workload::{select, tenant};
 use super::super::world::World;
 use crate::model::TimeRange;
 use crate::query::settled::Settled;
-use crate::query::{Job, QueryKind};
+use crate::query::{QueryJob, QueryKind};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The previous read, by node and client.
-pub(in super::super) type Said = BTreeMap<(u64, u64), Read>;
+pub(in super::super) type SettledReads = BTreeMap<(u64, u64), SettledRead>;
 
 /// A client's settled timestamps, as reported by one process.
-pub(in super::super) struct Read {
+pub(in super::super) struct SettledRead {
     process: Arc<AtomicBool>,
     settled: Settled,
     times: Vec<i64>,
@@ -27,16 +27,16 @@ pub(in super::super) struct Read {
 /// Reads a client's settled samples from a node and compares them with the previous read.
 pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
     let Some(running) = world.running(node) else { return };
-    let job = Job { tenant: tenant(), kind: QueryKind::Range, text: String::new(), times: None };
+    let job = QueryJob { tenant: tenant(), kind: QueryKind::Range, text: String::new(), times: None };
     let (active, tenant) = (running.queries.begin(job), tenant());
-    let asked = running.queries.leaf.settled(&tenant, &active.budget, running.queries.now_ms());
-    let Ok(Ok(settled)) = tokio::time::timeout(PATIENCE, asked).await else { return };
+    let request = running.queries.querier.settled(&tenant, &active.budget, running.queries.now_ms());
+    let Ok(Ok(settled)) = tokio::time::timeout(READ_TIMEOUT, request).await else { return };
     let read = select(&running, client, TimeRange::new(i64::MIN, settled.until));
-    let Ok(Ok(read)) = tokio::time::timeout(PATIENCE, read).await else { return };
+    let Ok(Ok(read)) = tokio::time::timeout(READ_TIMEOUT, read).await else { return };
     if !running.alive.load(Ordering::Relaxed) {
         return;
     }
-    let new = Read { process: running.alive, settled, times: read.into_iter().map(|(t, _)| t).collect() };
+    let new = SettledRead { process: running.alive, settled, times: read.into_iter().map(|(t, _)| t).collect() };
     let before = world.settled.lock().remove(&(node, client));
     let before = before.filter(|old| Arc::ptr_eq(&old.process, &new.process));
     if let Some(old) = before.as_ref().filter(|old| old.settled.history == new.settled.history) {
@@ -44,8 +44,9 @@ pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
         let until = old.settled.until.min(new.settled.until);
         let [was, is] = [old, &new].map(|read| &read.times[..read.times.partition_point(|t| *t <= until)]);
         if was != is {
-            let how = format!("node {node}, client {client}: {} samples, then {}, up to {until}", was.len(), is.len());
-            world.violated("settled_stays", how);
+            let details =
+                format!("node {node}, client {client}: {} samples, then {}, up to {until}", was.len(), is.len());
+            world.violated("settled_stays", details);
         }
     }
     world.settled.lock().insert((node, client), new);
