@@ -8,7 +8,7 @@ use bytes::Bytes;
 use metrolith::block::Kind;
 use metrolith::env::{Disk, SeededRng, SimDisk, SystemClock};
 use metrolith::head::Head;
-use metrolith::ingest::entry::{SectionBuilder, SeriesRef, append_entry, close_entry, flushed_entry};
+use metrolith::ingest::shard::entry::{SectionBuilder, SeriesRef, append_entry, close_entry, flushed_entry};
 use metrolith::meta::{
     ClusterId, Command, Commit, Init, Join, MetaMachine, MetaReply, Node, NodeStatus, Placement, TableCommit,
     shard_group,

@@ -9,29 +9,29 @@
 //! - Stop: reject new requests, transfer leadership, snapshot the groups so that the next start replays nothing, close
 //!   the log.
 //!
-//! *Invariants:* the node is ready only after its shards have applied their logs (see `successor` for replacement
+//! *Invariants:* the node is ready only after its shards have applied their logs (see `replacement` for replacement
 //! nodes). A log failure terminates the process, and nothing is acknowledged after it.
 //!
 //! *Not here:* the roles themselves (their modules), flags (`cli`).
 
 mod announce;
 mod background;
+mod bootstrap;
 mod bucket;
 mod clocks;
+pub(crate) mod components;
 mod data_dir;
-mod founding;
+mod failover;
 pub(crate) mod identity;
 mod joining;
-mod members;
-mod membership;
-pub(crate) mod parts;
-mod pulse;
-mod quiet;
+mod prober;
+mod quiesce;
+mod reconciler;
 pub(crate) mod repair;
+mod replacement;
 mod replicas;
 mod rules;
-mod succession;
-mod successor;
+mod startup;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ use crate::query::{HeadServer, Queries};
 use crate::raft::{Group, Host};
 use crate::store::cache::CachedStore;
 use crate::telemetry;
-use parts::{Components, Metrics};
+use components::{Components, Metrics};
 
 /// Time allowed at shutdown for the groups to write their snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -259,8 +259,11 @@ impl Node {
         // Keep serving each group until its leadership has moved.
         let (host, peers) = (self.host.clone(), self.peers.clone());
         let transfer_leadership = async move || {
-            tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, members::transfer_all_leadership(&host, (&peers, &|_| true)))
-                .await
+            tokio::time::timeout(
+                LEADER_TRANSFER_TIMEOUT,
+                reconciler::transfer_all_leadership(&host, (&peers, &|_| true)),
+            )
+            .await
         };
         if transfer_leadership().await.is_err() {
             tracing::warn!("leadership transfer timed out, the remaining groups will hold elections");

@@ -61,8 +61,9 @@ async fn health_pages_respond_and_documented_metrics_exist() {
     for name in &names {
         assert!(["metrolith_", "process_", "prometheus_"].iter().any(|of| name.starts_with(of)), "{name}");
     }
-    for document in ["docs/operations.md", "README.md"] {
-        let named = metrics_in(&std::fs::read_to_string(root().join(document)).unwrap());
+    let pages = ["operations", "monitoring", "backup", "clusters", "writes", "queries", "rules", "security"];
+    for document in pages.map(|page| format!("docs/{page}.md")).into_iter().chain(["README.md".into()]) {
+        let named = metrics_in(&std::fs::read_to_string(root().join(&document)).unwrap());
         for name in named.into_iter().filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str())) {
             assert!(
                 names.contains(&name.as_str()),

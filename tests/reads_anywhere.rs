@@ -22,9 +22,9 @@ use metrolith::env::{SeededRng, SimDisk, SystemClock};
 use metrolith::error::{Error, Kind};
 use metrolith::head::{Head, HeadOptions, HeadPartKind, HeadReader, PartReader};
 use metrolith::ingest::Shards;
-use metrolith::ingest::ingester::Shard;
-use metrolith::ingest::series_budget::SeriesBudgets;
-use metrolith::ingest::shard::{ShardMachine, ShardState, SharedShard};
+use metrolith::ingest::limits::series_budget::SeriesBudgets;
+use metrolith::ingest::shard::ingester::Shard;
+use metrolith::ingest::shard::machine::{ShardMachine, ShardState, SharedShard};
 use metrolith::meta::{self, ClusterId, Command, Init, MetaReply, Views, shard_group};
 use metrolith::model::labels::series_hash;
 use metrolith::model::{
@@ -41,8 +41,8 @@ use metrolith::promql::source::{SelectRequest, Source};
 use metrolith::proto::v1::{EvaluatePiece, EvaluateRequest, Failure, HeadPiece};
 use metrolith::query::blocks::BlockReaders;
 use metrolith::query::budget::NodeBudget;
-use metrolith::query::distribute::EvaluateRpc;
-use metrolith::query::remote::ReadHeadRpc;
+use metrolith::query::remote::fragments_client::EvaluateRpc;
+use metrolith::query::remote::heads_client::ReadHeadRpc;
 use metrolith::query::{
     HeadServer, Querier, Queries, QueryJob, QueryKind, QueryOptions, QueryRequest, ReadQuery, RemoteHeads,
 };

@@ -1,4 +1,4 @@
-# Alerts for Metrolith. The metrics are explained in docs/operations.md, "What to watch".
+# Alerts for Metrolith. The metrics are explained in docs/monitoring.md.
 groups:
   - name: metrolith
     rules:

@@ -1,6 +1,6 @@
 //! Checks the shard entry decoder with arbitrary bytes.
 
-use metrolith::ingest::entry::Command;
+use metrolith::ingest::shard::entry::Command;
 
 /// Checks that decoding never panics and yields no more rows than bytes. Returns whether the entry decoded.
 pub fn shard_entry(data: &[u8]) -> bool {

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use metrolith::error::{Error, Kind};
-use metrolith::ingest::reply::read_append_reply;
-use metrolith::ingest::rows::{ForwardedRows, unpack};
+use metrolith::ingest::forward::rows::{ForwardedRows, unpack};
+use metrolith::ingest::shard::reply::read_append_reply;
 use metrolith::meta::{Command, MetaMachine, MetaReply, State};
 use metrolith::model::Batch;
 use metrolith::peers;

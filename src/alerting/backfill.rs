@@ -6,7 +6,7 @@
 //! *Invariants:* results have the timestamps and values that live evaluation would have produced. Stored samples are
 //! never overwritten, so an interrupted job can be restarted. A node runs one job at a time.
 //!
-//! *Not here:* live evaluation (`work`), converting query results into samples (`recorder`).
+//! *Not here:* live evaluation (`group_task`), converting query results into samples (`recorder`).
 
 mod recorder;
 
@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::definition::{Definition, GroupKey};
+use super::group_task::RulerContext;
 use super::state::RuleGroup;
-use super::work::RulerContext;
-use super::writing::push;
+use super::writer::push;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Batch, StepGrid, TenantId};
 use crate::promql::exec::Times;

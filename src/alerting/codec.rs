@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
-use crate::ingest::histogram_codec::{put_histogram, read_histogram};
+use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
 use crate::promql::exec::column::Sample;
 

@@ -4,7 +4,7 @@
 //! defaults, so nodes with different settings evaluate it identically. It also fixes the step boundaries, which a later
 //! release might compute differently.
 //!
-//! *Not here:* the state of groups (`state`), reading files (`source`).
+//! *Not here:* the state of groups (`state`), reading files (`rule_files`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -3,7 +3,7 @@
 //! *Invariants:* a replica stays elected while it sends samples. Another replica takes over after [`FAILOVER_MS`]
 //! without any. While the group has no leader, the last election stands.
 //!
-//! *Not here:* dropping the samples of other replicas (`ingest::pairs`).
+//! *Not here:* dropping the samples of other replicas (`ingest::limits::ha`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::metrics::Metrics;
 use super::state::{CommandRejection, State};
 use crate::error::{Error, Kind};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
-use crate::ingest::pairs::{HaElections, HaReplica};
+use crate::ingest::limits::ha::{HaElections, HaReplica};
 use crate::meta::protocol;
 use crate::model::TenantId;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
-use super::answers::TemplateQueryCache;
 use super::definition::{Definition, GroupKey};
 use super::state::{Alert, RuleGroup, RuleState, StepPosition};
+use super::template_cache::TemplateQueryCache;
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Labels, TenantId};

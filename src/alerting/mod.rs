@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. The owner evaluates a step (`evaluation`) and proposes the results (`client`).
 //! 2. The state machine accepts one decision per step (`machine`, `state`).
-//! 3. The current owner writes the decided samples to the shards (`writing`) and sends alerts (`notify`).
+//! 3. The current owner writes the decided samples to the shards (`writer`) and sends alerts (`notify`).
 //!
 //! Separate jobs evaluate recording rules over the time before they existed (`backfill`).
 //!
@@ -19,7 +19,6 @@
 //!
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
-pub mod answers;
 pub mod backfill;
 pub mod client;
 pub mod codec;
@@ -28,6 +27,7 @@ pub mod definition;
 pub mod delta;
 pub mod elections;
 pub mod evaluation;
+pub mod group_task;
 pub mod log;
 pub mod machine;
 pub mod metrics;
@@ -35,13 +35,13 @@ pub mod notify;
 pub mod owners;
 pub mod parts;
 pub mod relabel;
+pub mod rule_files;
 pub mod ruler;
-pub mod source;
 pub mod state;
+pub mod template_cache;
 #[cfg(test)]
 mod tests;
-pub mod work;
-pub mod writing;
+pub mod writer;
 
 pub use client::Client;
 pub use definition::{Definition, GroupKey, Origin};

@@ -4,7 +4,7 @@
 //! *Invariants:* parts are accepted in order and from one attempt, identified by a token. The first part of another
 //! attempt discards them. A decision applies all parts atomically. Pending parts are discarded when the group advances.
 //!
-//! *Not here:* the effect of a decision (`state`), the size threshold (`work`).
+//! *Not here:* the effect of a decision (`state`), the size threshold (`group_task`).
 
 use bytes::Bytes;
 

@@ -10,7 +10,7 @@
 //! *Invariants:* the ruler is idle while there are no rules and no alerts left to send. The leader times pulses on its
 //! own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
 //!
-//! *Not here:* evaluating a group (`work`), computing owners (`owners`).
+//! *Not here:* evaluating a group (`group_task`), computing owners (`owners`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::command::{EvictNode, RecordPulse};
 use super::definition::GroupKey;
+use super::group_task::{GroupRunner, RulerContext};
 use super::owners::Assignment;
-use super::work::{GroupRunner, RulerContext};
 use crate::ingest::Shards;
 use crate::model::NodeId;
 

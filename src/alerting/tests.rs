@@ -15,7 +15,7 @@ use super::log::{AlertEvent, Delivery};
 use super::machine::{AlertingStateHandle, Machine};
 use super::owners::Owners;
 use super::state::{Alert, CommandRejection, RuleState, StepPosition};
-use crate::ingest::pairs::HaReplica;
+use crate::ingest::limits::ha::HaReplica;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::promql::exec::column::Sample;

@@ -21,9 +21,9 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::page_index::offset_index::PageLocation;
 
-use super::claims;
 use super::reader::FileRef;
 use super::schema::{VERSION, VERSION_KEY};
+use super::size_checks;
 use super::sparse::{self, SparseFile};
 use super::{Error, Result};
 
@@ -174,7 +174,7 @@ impl OpenFile {
         mut each: impl FnMut(&RecordBatch) -> std::result::Result<(), String>,
     ) -> Result<()> {
         let run = || -> std::result::Result<usize, String> {
-            claims::check_pages(self, bytes, group, columns, rows)?;
+            size_checks::check_pages(self, bytes, group, columns, rows)?;
             let mask = ProjectionMask::columns(self.metadata.parquet_schema(), columns.iter().copied());
             let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(bytes.clone(), self.metadata.clone())
                 .with_projection(mask)
@@ -258,11 +258,11 @@ impl RowSet {
 }
 
 fn parse_footer(tail: &Bytes, size: u64) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
-    claims::check_footer(tail, size)?;
+    size_checks::check_footer(tail, size)?;
     let mut reader = ParquetMetaDataReader::new();
     reader.try_parse_sized(tail, size)?;
     let metadata = reader.finish()?;
-    claims::check_offset_indexes(&metadata, tail, size)?;
+    size_checks::check_offset_indexes(&metadata, tail, size)?;
     let mut reader = ParquetMetaDataReader::new_with_metadata(metadata)
         .with_column_index_policy(PageIndexPolicy::Skip)
         .with_offset_index_policy(PageIndexPolicy::Optional);

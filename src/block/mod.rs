@@ -20,7 +20,6 @@ pub mod decimal;
 pub mod order;
 pub mod schema;
 
-mod claims;
 mod delta;
 mod directory;
 mod encoding;
@@ -29,17 +28,18 @@ mod fetch;
 mod histograms;
 mod index;
 mod levels;
-mod lines;
 mod packed;
 mod pages;
 mod reader;
 mod samples;
 mod select;
 mod series;
+mod size_checks;
 mod sizes;
 mod slices;
 mod sparse;
 mod thrift;
+mod timeline_view;
 mod timelines;
 mod writer;
 

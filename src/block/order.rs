@@ -3,7 +3,7 @@
 //! *Invariants:* a total order in which only equal label sets are equal: metric, cluster, namespace, job, pod, instance,
 //! the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are neighbours.
 //!
-//! *Not here:* sorting (`ingest::flush`).
+//! *Not here:* sorting (`ingest::flush::flusher`).
 
 use std::cmp::Ordering;
 

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Result;
-use super::lines::{TimelineView, TimelineViews};
 use super::reader::RowsFile;
 use super::select::{DecodeTarget, RowGroupPlan};
 use super::sparse::SparseFile;
+use super::timeline_view::{TimelineView, TimelineViews};
 use crate::model::{Columns, Labels, TimeRange};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.

@@ -14,10 +14,10 @@ use parquet::basic::Compression;
 use parquet::file::page_index::offset_index::PageLocation;
 use zstd::bulk::Decompressor;
 
-use super::claims::{MAX_PAGE_BYTES, MAX_VALUES};
 use super::delta::DeltaReader;
 use super::fetch::OpenFile;
 use super::levels::{ListRow, ListRows, ListShape};
+use super::size_checks::{MAX_PAGE_BYTES, MAX_VALUES};
 use super::sparse::SparseFile;
 use super::thrift::PageHeader;
 

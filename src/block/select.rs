@@ -21,12 +21,12 @@ use parquet::file::statistics::Statistics;
 use super::decimal::Decimal;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
-use super::lines::{TimelineView, TimelineViews};
 use super::packed::{DecodedSamples, PackedFile, PackedSelection, PackedSeries};
 use super::pages::{ListColumn, ListKind, RowValues};
 use super::reader::{BlockReader, BlockSeries, RowsFile};
 use super::schema::Kind;
 use super::sparse::SparseFile;
+use super::timeline_view::{TimelineView, TimelineViews};
 use super::{Result, histograms};
 use crate::model::{Columns, Histogram, STALE_NAN_BITS, Sight, TimeRange};
 

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use crate::alerting::Metrics;
-use crate::alerting::source::RuleFiles;
+use crate::alerting::rule_files::RuleFiles;
 use crate::api::http::WebConfig;
 use crate::config::{self, Config, LiveConfig, docs, environment};
 use crate::model::NodeId;

@@ -5,10 +5,10 @@
 //!
 //! *Not here:* evaluation; any Prometheus-compatible server works.
 
-mod answer;
 mod grid;
 mod plot;
-pub(super) mod when;
+mod response;
+pub(super) mod time;
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use clap::ValueEnum;
 use super::columns::printable;
 use super::server;
 use crate::env::{Clock, SystemClock};
-use answer::ParsedResult;
+use response::ParsedResult;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -76,10 +76,10 @@ pub struct Args {
 
 pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-    let timeout = when::duration_ms(&args.timeout).context("--timeout")?;
+    let timeout = time::duration_ms(&args.timeout).context("--timeout")?;
     let request = QueryForm::new(&args, SystemClock::new().now_ms())?;
     let body = runtime.block_on(send_query(&args, &request, Duration::from_millis(timeout.unsigned_abs())))?;
-    let reply = answer::parse(&body)?;
+    let reply = response::parse(&body)?;
     for (word, texts) in [("warning", &reply.warnings), ("info", &reply.infos)] {
         for text in texts {
             eprintln!("{word}: {}", printable(text));
@@ -126,13 +126,13 @@ struct QueryForm {
 impl QueryForm {
     fn new(args: &Args, now_ms: i64) -> anyhow::Result<Self> {
         let at = |text: &Option<String>, flag: &str, fallback: i64| match text {
-            Some(text) => when::parse_ms(text, now_ms).with_context(|| format!("--{flag}")),
+            Some(text) => time::parse_ms(text, now_ms).with_context(|| format!("--{flag}")),
             None => Ok(fallback),
         };
         let mut form = vec![("query", args.expr.clone()), ("timeout", args.timeout.clone())];
         let ranged = args.start.is_some() || args.end.is_some() || args.step.is_some();
         if !ranged && (args.format != QueryFormat::Plot || args.time.is_some()) {
-            form.push(("time", when::seconds(at(&args.time, "time", now_ms)?)));
+            form.push(("time", time::seconds(at(&args.time, "time", now_ms)?)));
             return Ok(Self { path: "query", form });
         }
         let end = at(&args.end, "end", now_ms)?;
@@ -141,15 +141,15 @@ impl QueryForm {
             bail!("--end is before --start");
         }
         let step = match &args.step {
-            Some(text) => when::duration_ms(text).context("--step")?,
-            None => when::nice_step_ms(end - start),
+            Some(text) => time::duration_ms(text).context("--step")?,
+            None => time::nice_step_ms(end - start),
         };
         if step <= 0 {
             bail!("--step must be greater than zero");
         }
-        form.push(("start", when::seconds(start)));
-        form.push(("end", when::seconds(end)));
-        form.push(("step", when::seconds(step)));
+        form.push(("start", time::seconds(start)));
+        form.push(("end", time::seconds(end)));
+        form.push(("step", time::seconds(step)));
         Ok(Self { path: "query_range", form })
     }
 }

@@ -40,7 +40,7 @@ Examples:
   metrolith table repair --bucket s3://metrics/prod --tenant team-1 --yes
 
 Only Metrolith may write to its tables. A tool that ignores this restriction in the table protocol (see
-docs/operations.md) replaces history with copies that Metrolith cannot read. The replaced files are still in the
+docs/backup.md) replaces history with copies that Metrolith cannot read. The replaced files are still in the
 bucket, and this command restores them to the table.";
 
 #[derive(Debug, clap::Args)]

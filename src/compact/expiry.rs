@@ -6,7 +6,7 @@
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
 //! - No block is read or rewritten, so all its samples remain until the newest has expired.
 //!
-//! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::admit`).
+//! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
 use std::sync::Arc;
 use std::time::Duration;

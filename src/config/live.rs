@@ -9,7 +9,7 @@
 //! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
 //! 2. [`Reload::apply`] swaps in limits, overrides, rule files, the log level and the slow query threshold.
 //!
-//! *Not here:* triggering a reload (`alerting::source`), files and flags (`config`).
+//! *Not here:* triggering a reload (`alerting::rule_files`), files and flags (`config`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;

@@ -5,10 +5,10 @@
 //! still being written is remembered for some minutes, so it keeps its share of the tenant's limit until its next
 //! sample.
 //!
-//! *Not here:* limits (`ingest::rooms`), early flushes (`ingest::flush`).
+//! *Not here:* limits (`ingest::limits::series_quota`), early flushes (`ingest::flush::flusher`).
 
 use super::core::Head;
-use super::left::RetiredSeries;
+use super::retired::RetiredSeries;
 use crate::model::TenantId;
 
 /// A series counts as being written for this many minutes after its last sample.

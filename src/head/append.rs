@@ -10,7 +10,7 @@
 //! *Invariants:* an in-order sample costs O(1) and allocates only to grow its chunk. A series holds each timestamp at
 //! most once.
 //!
-//! *Not here:* late samples (`late`), limits and samples from the future (`ingest::admit`).
+//! *Not here:* late samples (`late`), limits and samples from the future (`ingest::limits::admit`).
 
 use std::sync::Arc;
 

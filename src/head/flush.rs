@@ -3,7 +3,7 @@
 //! *Invariants:* a closed generation never changes, and dropping it does not affect chunks that readers hold. A series
 //! is retired once it has no samples left.
 //!
-//! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard`).
+//! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 
 use std::sync::Arc;
 

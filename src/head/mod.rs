@@ -19,7 +19,7 @@
 //! - Series ids ascend and are never reused.
 //! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
 //!
-//! *Not here:* the log and the order of calls (`ingest::shard`), writing blocks (`block`, `ingest::flush`), locking.
+//! *Not here:* the log and the order of calls (`ingest::shard::machine`), writing blocks (`block`, `ingest::flush::flusher`), locking.
 //! The owner wraps the head in a `RwLock`; `reader` yields to writers between short slices of work, and results are
 //! decoded outside the lock.
 #![doc = ""]
@@ -35,7 +35,6 @@ mod exemplars;
 mod flush;
 mod index;
 mod late;
-mod left;
 mod matching;
 mod metadata;
 mod ooo;
@@ -43,6 +42,7 @@ mod part;
 mod postings;
 mod reader;
 mod restore;
+mod retired;
 mod select;
 mod series;
 mod shrink;

@@ -3,7 +3,7 @@
 //! *Invariants:* results own their memory (sealed chunks are shared, open ones copied), so decoding happens outside the
 //! lock.
 //!
-//! *Not here:* evaluating matchers (`matching`), merging with blocks (`query::leaf`).
+//! *Not here:* evaluating matchers (`matching`), merging with blocks (`query::querier`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

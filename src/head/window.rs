@@ -3,7 +3,7 @@
 //! *Invariants:* only the newest generation of a window can be open. Generations are numbered from 0, and a number is
 //! never reused, even after its generation is flushed.
 //!
-//! *Not here:* the samples (`series`), when to close (`ingest::shard`).
+//! *Not here:* the samples (`series`), when to close (`ingest::shard::machine`).
 
 use std::collections::BTreeMap;
 

@@ -7,10 +7,10 @@
 //! - The stored samples of a request are never ahead of its other samples by more than the allowed lateness, so a
 //!   request that failed half-way can be retried too.
 //!
-//! *Not here:* requests with only live samples (`pipeline`), history blocks (`history`), order within a series
+//! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
 
-use super::admit::format_time;
+use super::limits::admit::format_time;
 use super::outcome::{Reason, Rejections, WriteOutcome};
 use super::{Ingest, IngestError};
 use crate::config::Limits;

@@ -3,7 +3,7 @@
 //! *Invariants:* a [`ByteReader`] never reads past its buffer, and checks a length against the remaining bytes before
 //! it is used for an allocation.
 //!
-//! *Not here:* the entry format (`ingest::entry`).
+//! *Not here:* the entry format (`ingest::shard::entry`).
 
 /// Appends a LEB128 varint.
 pub fn put_varint(buf: &mut Vec<u8>, mut n: u64) {

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the label values and ids of a [`Reason`] never change, because dashboards and runbooks refer to them.
 //!
-//! *Not here:* the checks (`decode`, `admit`, the shard's head), status codes (`api`).
+//! *Not here:* the checks (`decode`, `limits::admit`, the shard's head), status codes (`api`).
 
 use std::fmt;
 

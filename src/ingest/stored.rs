@@ -1,6 +1,6 @@
 //! Gives the write path access to a tenant's stored samples. Like a query, it covers all heads and the tenant's table.
 //!
-//! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::flushed`).
+//! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
 
 use std::collections::HashMap;
 

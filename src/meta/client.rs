@@ -16,9 +16,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::answer::{MetaReply, Refusal};
 use super::command::Command;
 use super::machine::Views;
+use super::reply::{MetaReply, Refusal};
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::NodeId;

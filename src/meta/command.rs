@@ -14,7 +14,7 @@
 //! *Invariants:* a command carries all its inputs. Time, ids and rendered log lines come from the proposer, so that
 //! replicas of different releases produce the same bytes.
 //!
-//! *Not here:* the effects of commands (`state`), replies (`answer`).
+//! *Not here:* the effects of commands (`state`), replies (`reply`).
 
 use bytes::Bytes;
 

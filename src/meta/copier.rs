@@ -16,10 +16,10 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 
-use super::answer::MetaReply;
 use super::command::Command;
 use super::machine::Views;
 use super::metrics::Metrics;
+use super::reply::MetaReply;
 use super::state::{State, Table};
 use super::upgrade;
 use crate::env::Clock;

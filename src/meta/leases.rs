@@ -13,9 +13,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::answer::{MetaReply, Refusal};
 use super::client::Client;
 use super::command::Command;
+use super::reply::{MetaReply, Refusal};
 use super::state::State;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::NodeId;

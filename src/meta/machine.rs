@@ -12,9 +12,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::answer::{MetaReply, Refusal};
 use super::codec::Malformed;
 use super::command::Command;
+use super::reply::{MetaReply, Refusal};
 use super::snapshot;
 use super::state::State;
 use crate::model::TenantId;

@@ -3,7 +3,7 @@
 //! *Invariants:* the result depends only on the placements and the reachable nodes. Nodes and shards are named as in
 //! the cluster status.
 //!
-//! *Not here:* probing nodes (`client`), how long a query waits (`query::majorities`).
+//! *Not here:* probing nodes (`client`), how long a query waits (`query::remote::quorum`).
 
 use std::collections::BTreeSet;
 

@@ -16,7 +16,7 @@
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 
-pub mod answer;
+pub mod barrier;
 pub mod client;
 pub mod cluster;
 pub mod codec;
@@ -28,18 +28,18 @@ pub mod machine;
 pub mod majority;
 pub mod membership;
 pub mod metrics;
-mod noted_time;
 pub mod placement;
 pub mod protocol;
 pub mod rebuild;
-pub mod recent;
+mod recorded_time;
+pub mod reply;
 pub mod shard_map;
 mod snapshot;
 pub mod state;
 pub mod sweep;
 pub mod upgrade;
 
-pub use answer::{Committed, MetaReply, Refusal};
+pub use barrier::MetaBarrier;
 pub use client::Client;
 pub use cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
 pub use command::{Command, Commit, Init, Join, RestoredTable, TableCommit};
@@ -48,7 +48,7 @@ pub use horizons::HorizonKeeper;
 pub use leases::{LeaseGuard, Leases};
 pub use machine::{MetaMachine, Views};
 pub use metrics::Metrics;
-pub use noted_time::RecordedTime;
-pub use recent::MetaBarrier;
+pub use recorded_time::RecordedTime;
+pub use reply::{Committed, MetaReply, Refusal};
 pub use shard_map::ShardMap;
 pub use state::{ClusterId, Lease, State, Table};

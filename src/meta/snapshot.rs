@@ -21,7 +21,7 @@ use bytes::Bytes;
 use super::cluster::DEFAULT_REPLICATION;
 use super::cluster::META;
 use super::codec::{Malformed, Reader, Writer};
-use super::noted_time::RecordedTime;
+use super::recorded_time::RecordedTime;
 use super::shard_map::ShardMap;
 use super::state::{ClusterId, Lease, State, Table, TableTransaction};
 use crate::model::{Epoch, NodeId};

@@ -27,10 +27,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::answer::{Committed, MetaReply, Refusal};
 use super::cluster::{Node, Placement};
 use super::command::{Command, Commit, Init, TableCommit};
-use super::noted_time::RecordedTime;
+use super::recorded_time::RecordedTime;
+use super::reply::{Committed, MetaReply, Refusal};
 use super::shard_map::ShardMap;
 use crate::model::{NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};

@@ -72,9 +72,9 @@ pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantI
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::meta::answer::MetaReply;
     use crate::meta::cluster::Node;
     use crate::meta::command::{Init, RestoredTable};
+    use crate::meta::reply::MetaReply;
     use crate::meta::state::ClusterId;
     use crate::model::{Epoch, NodeId};
     use crate::store::catalog::TableRules;

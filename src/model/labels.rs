@@ -13,7 +13,7 @@
 //! 1. [`LabelsBuilder`] or [`push_canonical`] writes the canonical form.
 //! 2. [`series_hash`] hashes it, and [`LabelIter`] reads it without copying.
 //!
-//! *Not here:* label limits (`ingest::admit`), interning (`head`).
+//! *Not here:* label limits (`ingest::limits::admit`), interning (`head`).
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use tokio::sync::SetOnce;
 
-use super::founding::JoinList;
+use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
-use super::{joining, membership};
+use super::{joining, startup};
 use crate::config::LiveConfig;
 use crate::meta::{self, Command, Join, MetaReply, State, protocol};
 use crate::proto::v1::JoinRequest;
@@ -180,7 +180,7 @@ impl Announcer {
             cluster: self.me.cluster.clone(),
             meta_replica: self.me.meta_replica().map_or(0, |replica| replica.0),
             bucket: String::new(),
-            ..membership::request(&self.config, &self.address)
+            ..startup::request(&self.config, &self.address)
         }
     }
 }

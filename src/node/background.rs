@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* these tasks may be dropped at any moment.
 //!
-//! *Not here:* flushing (`ingest::flush`), copying catalogs (`meta::copier`).
+//! *Not here:* flushing (`ingest::flush::flusher`), copying catalogs (`meta::copier`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,8 +14,9 @@ use tokio::time::MissedTickBehavior;
 use super::bucket;
 use crate::api::http::Readiness;
 use crate::env::Clock;
+use crate::ingest::Ingest;
+use crate::ingest::decode::exposition;
 use crate::ingest::outcome::Rejections;
-use crate::ingest::{Ingest, exposition};
 use crate::meta;
 use crate::meta::sweep::sweep;
 use crate::model::{Batch, Labels, NodeId, TenantId};

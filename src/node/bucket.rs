@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::task::JoinSet;
 
+use super::components::Components;
 use super::identity::NodeIdentity;
-use super::parts::Components;
 use crate::config::{self, Config};
 use crate::env::SystemDisk;
 use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
@@ -141,7 +141,7 @@ pub async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> an
         Some(owner) => bail!("bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"),
         None => bail!(
             "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
-             directory (\"grow\" in docs/operations.md). If the directory is correct, write the cluster id \
+             directory (\"Grow\" in docs/clusters.md). If the directory is correct, write the cluster id \
              to its file {}",
             layout::OWNER
         ),

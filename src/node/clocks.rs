@@ -5,7 +5,7 @@
 //! - Without readings from a majority, a node keeps its previous estimate. After a restart it has none.
 //! - While some readings are missing, the previous estimate is clamped to the range that the true median can lie in.
 //!
-//! *Not here:* probing other nodes (`pulse`), leadership transfer (`members`).
+//! *Not here:* probing other nodes (`prober`), leadership transfer (`reconciler`).
 
 use std::sync::Arc;
 use std::time::Duration;

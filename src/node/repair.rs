@@ -3,7 +3,7 @@
 //! *Invariants:* a repair writes a new log next to the damaged one, swaps them atomically, and keeps the damaged log.
 //! A repair is refused if the resulting catalog would differ from the bucket, or if other nodes have replicas.
 //!
-//! *Not here:* reading the intact entries (`raft::salvage`), shards with gaps (`ingest::shard`).
+//! *Not here:* reading the intact entries (`raft::salvage`), shards with gaps (`ingest::shard::machine`).
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -17,10 +17,10 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use super::PermanentFailure;
 use super::data_dir::DataDirLock;
 use super::identity::NodeIdentity;
-use super::membership::RAFT_DIR;
+use super::startup::RAFT_DIR;
 use crate::alerting;
 use crate::env::{Clock, Disk, Rng, SystemClock, SystemDisk, SystemRng};
-use crate::ingest::shard::SalvagedShard;
+use crate::ingest::shard::machine::SalvagedShard;
 use crate::meta::{self, META, State};
 use crate::raft::{
     Damage, GroupId, GroupKind, Metrics, NewLog, RaftError, ReplayStep, ReplaySummary, Salvage, SnapshotWriter,
@@ -260,7 +260,7 @@ pub fn explain_corruption(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
 
 /// Recovery instructions for a damaged node in a multi-node cluster.
 const PEER_RECOVERY_HINT: &str = "move its data directory away and start it to restore the data from them \
-                               (see \"Clusters\" in docs/operations.md)";
+                               (see docs/backup.md)";
 
 impl GroupRecovery {
     fn of(id: GroupId, replayed: &ReplaySummary) -> Self {

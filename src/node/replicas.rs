@@ -6,7 +6,7 @@
 //! - A replica in the log keeps voting until the leader reports that it is no longer a member, so no group loses a vote
 //!   that it relies on.
 //!
-//! *Not here:* choosing placements (`meta::placement`), group membership (`node::members`).
+//! *Not here:* choosing placements (`meta::placement`), group membership (`node::reconciler`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::alerting;
 use crate::env::{Clock, Rng, SystemRng};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::Shards;
-use crate::ingest::ingester::Shard;
-use crate::ingest::series_budget::SeriesBudgets;
-use crate::ingest::shard::{ShardMachine, ShardState};
+use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::machine::{ShardMachine, ShardState};
 use crate::meta::{self, META, State, shard_of_group};
 use crate::model::NodeId;
 use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaId};

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tonic::Status;
 
-use super::{Client, long};
+use super::{Client, compression};
 use crate::proto::v1::{Answer, Question, answer, question};
 
 /// Capacity of the send queue; further callers wait.
@@ -97,7 +97,7 @@ impl Exchange {
             Err(ended) => return Err(ended.clone()),
         };
         let _guard = PendingRequestGuard { pending: &self.pending, number };
-        let (patience_ms, what) = (patience_ms(timeout), long::compress_request(what));
+        let (patience_ms, what) = (patience_ms(timeout), compression::compress_request(what));
         // If the stream has ended, the receiver below reports the error.
         let _ = self.requests.send(Question { number, patience_ms, what: Some(what) }).await;
         response_result.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))

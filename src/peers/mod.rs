@@ -14,11 +14,11 @@
 //!
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
+mod channel;
+mod compression;
 mod exchange;
-mod long;
-pub mod pulses;
+pub mod probes;
 pub mod tls;
-mod way;
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -37,8 +37,6 @@ use tonic::{Request, Status};
 
 pub use self::exchange::CoalescingStream;
 use self::exchange::Exchange;
-pub use self::long::decompress_request;
-pub use self::pulses::{PeerProbe, PeerProbes};
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
@@ -46,8 +44,10 @@ use crate::proto::v1::{
     Answer, AppendReply, AppendRequest, FlushReply, FlushRequest, RaftMessage, RatesReply, RatesRequest,
     RetentionReply, RetentionRequest, RoomReply, RoomRequest, StandingsRequest, TenantRate, answer, question,
 };
+pub use channel::{PeerChannel, SimulatedHandler};
+pub use compression::decompress_request;
+pub use probes::{PeerProbe, PeerProbes};
 use tls::Tls;
-pub use way::{PeerChannel, SimulatedHandler};
 
 /// Metadata that names the cluster a request belongs to.
 pub const CLUSTER: &str = "metrolith-cluster";

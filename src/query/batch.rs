@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, QueryJob, QueryKind};
 use super::frontend::{Queries, QueryError, QueryEvaluator, StageTimer};
-use super::leaf::Querier;
+use super::querier::Querier;
 use crate::model::TenantId;
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;

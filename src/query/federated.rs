@@ -3,11 +3,11 @@
 //! *Invariants:* each series carries its tenant in `__tenant_id__`, which matchers may filter on. If one tenant cannot
 //! be read, the selection fails.
 //!
-//! *Not here:* permission to read several tenants (`alerting::source`).
+//! *Not here:* permission to read several tenants (`alerting::rule_files`).
 
 use super::budget::QueryBudget;
 use super::heads::LocalShards;
-use super::leaf::Querier;
+use super::querier::Querier;
 use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};

@@ -15,7 +15,7 @@
 //! budget.
 //!
 //! *Not here:* permits, timeouts and accounting (`query::job`), HTTP (`api::http::query`), reading samples
-//! (`query::leaf`).
+//! (`query::querier`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +25,9 @@ use tokio::runtime::Handle;
 use super::active::{ActiveQueries, ActiveQuery, QueryJob, QueryKind};
 use super::budget::{NodeBudget, QueryBudget, QueryScope};
 use super::job::{Interrupted, JobOutput};
-use super::leaf::{Querier, TenantSource, unless_cancelled};
 use super::metrics::{BypassReason, Metrics};
-use super::places::FairSemaphore;
+use super::permits::FairSemaphore;
+use super::querier::{Querier, TenantSource, unless_cancelled};
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
@@ -57,7 +57,7 @@ pub(super) const AST_BUDGET_DIVISOR: usize = 2;
 
 /// Worst-case planning memory per AST node: a copy of it, plus a plan node in a `Vec` that may be reallocating.
 pub(super) const PLAN_BYTES_PER_NODE: usize = size_of::<Node>() + 3 * size_of::<PlanNode>();
-use crate::store::counted::with_fetch_stats;
+use crate::store::fetch_stats::with_fetch_stats;
 
 #[derive(Debug, Clone, Copy)]
 pub struct QueryOptions {

@@ -15,7 +15,7 @@
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
 //!   barrier, remote ones before extracting a part.
 //!
-//! *Not here:* reading blocks (`query::leaf`), fetching parts (`query::remote`).
+//! *Not here:* reading blocks (`query::querier`), fetching parts (`query::remote::heads_client`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use futures::future::{OptionFuture, join_all};
 use parking_lot::{Mutex, RwLockReadGuard};
 
 use super::budget::QueryBudget;
-use super::leaf::{Querier, storage_error};
 use super::partitions::Partitions;
-use super::remote::RemotePart;
+use super::querier::{Querier, storage_error};
+use super::remote::heads_client::RemotePart;
 use crate::error::{Error, Kind};
 use crate::head::{Head, HeadPartKind, HeadReader, SharedHead};
-use crate::ingest::ingester::Shard;
-use crate::ingest::shard::ShardState;
+use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::machine::ShardState;
 use crate::meta::{self, shard_group, shard_of_group};
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::raft::{Group, GroupId, ReplicaStatuses};

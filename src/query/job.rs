@@ -18,9 +18,9 @@ use tokio::runtime::Handle;
 use super::active::{ActiveQuery, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
 use super::frontend::Queries;
-use super::leaf::{Querier, unless_cancelled};
+use super::querier::{Querier, unless_cancelled};
 use crate::error::{Error, Kind};
-use crate::store::counted::with_fetch_stats;
+use crate::store::fetch_stats::with_fetch_stats;
 
 /// The reason a job did not complete.
 #[derive(Debug, thiserror::Error)]

@@ -3,14 +3,14 @@
 //! *Invariants:* each result is charged to the query's budget before the search continues. Lists are sorted and have no
 //! duplicates.
 //!
-//! *Not here:* samples (`query::leaf`), response limits (`api`).
+//! *Not here:* samples (`query::querier`), response limits (`api`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;
 
 use super::budget::{BatchedCharge, QueryBudget};
 use super::heads::HeadQuery;
-use super::leaf::{Querier, storage_error};
+use super::querier::{Querier, storage_error};
 use crate::block::BlockReader;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};

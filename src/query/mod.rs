@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. `frontend` parses the query, and `job` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
-//! 3. `distribute` sends fragments to other nodes, while `leaf` reads heads and blocks.
+//! 3. `remote::fragments_client` sends fragments to other nodes, while `querier` reads heads and blocks.
 //! 4. `promql` evaluates the plan.
 //!
 //! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
@@ -22,28 +22,23 @@ pub mod active;
 pub mod batch;
 pub mod blocks;
 pub mod budget;
-pub mod distribute;
-pub mod evaluate;
 mod federated;
 pub mod frontend;
 pub mod gather;
 mod heads;
 pub mod job;
-pub mod leaf;
 pub mod lookup;
-mod majorities;
 pub mod merge;
 pub mod metrics;
 pub mod newest;
 mod partitions;
-mod pieces;
-mod places;
+mod permits;
+pub mod querier;
 pub mod read;
 pub mod remote;
 pub mod results_cache;
 pub mod search;
 mod selections;
-pub mod serve;
 pub mod settled;
 pub mod slow;
 pub mod statistics;
@@ -55,9 +50,9 @@ pub use active::{ActiveQueries, ActiveQuery, QueryId, QueryJob, QueryKind};
 pub use batch::QueryBatch;
 pub use frontend::{Queries, QueryError, QueryOptions, QueryOutput, QueryRequest, parse_options};
 pub use job::JobOutput;
-pub use leaf::Querier;
 pub use metrics::Metrics;
 pub use newest::NewestSample;
+pub use querier::Querier;
 pub use read::ReadQuery;
-pub use remote::RemoteHeads;
-pub use serve::HeadServer;
+pub use remote::heads_client::RemoteHeads;
+pub use remote::heads_server::HeadServer;

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::active::{ActiveQuery, QueryJob};
 use super::frontend::{Queries, check_length};
 use super::job::JobOutput;
-use super::leaf::TenantSource;
+use super::querier::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};

@@ -7,7 +7,7 @@
 
 use super::budget::QueryBudget;
 use super::heads::{HeadQuery, HeadRead};
-use super::leaf::Querier;
+use super::querier::Querier;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::backfill::{leader_max_lateness_ms, oldest_in_heads};

@@ -15,9 +15,9 @@ use hashbrown::hash_map::EntryRef;
 
 use super::budget::{BatchedCharge, QueryBudget};
 use super::heads::HeadQuery;
-use super::leaf::Querier;
 use super::lookup::cancellable;
-use super::remote::ChargeGuard;
+use super::querier::Querier;
+use super::remote::heads_client::ChargeGuard;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 
 use super::budget::{NodeBudget, QueryBudget};
 use super::heads::HeadQuery;
-use super::leaf::Querier;
+use super::querier::Querier;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};

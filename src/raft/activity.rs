@@ -4,7 +4,7 @@
 //! or candidacy in between. Candidacies count because a candidate may have lost entries that a quiesced replica still
 //! has, and the election cannot succeed until that replica wakes.
 //!
-//! *Not here:* when a group may quiesce (`node::quiet`).
+//! *Not here:* when a group may quiesce (`node::quiesce`).
 
 use std::sync::atomic::Ordering;
 

@@ -16,7 +16,7 @@
 //!
 //! *Invariants:* only this module uses openraft's types, and none of them is ever stored in an openraft encoding.
 //!
-//! *Not here:* the meaning of entries (`ingest::shard`, `meta::state`), which groups exist and where (`meta`).
+//! *Not here:* the meaning of entries (`ingest::shard::machine`, `meta::state`), which groups exist and where (`meta`).
 #![doc = include_str!("format.md")]
 
 mod activity;
@@ -34,17 +34,17 @@ mod log;
 mod machine;
 mod members;
 mod metrics;
-mod pace;
 mod recover;
+mod replica_status;
 mod runtime;
 mod salvage;
 mod segment;
-mod sending;
 mod snapshot;
-mod standing;
+mod snapshot_sender;
 pub mod state_machine;
 mod store;
 mod summary;
+mod throttle;
 mod transport;
 mod types;
 mod wire;
@@ -59,8 +59,8 @@ pub use group::{AppliedEntry, Group};
 pub use host::{Bootstrap, Host, HostOptions};
 pub use members::Members;
 pub use metrics::Metrics;
+pub use replica_status::ReplicaStatuses;
 pub use salvage::{Damage, NewLog, ReplayStep, ReplaySummary, Salvage};
-pub use standing::ReplicaStatuses;
 pub use state_machine::{SnapshotWriter, StateMachine};
 pub use summary::{GroupSummary, read_log};
 pub use transport::{Router, SimulatedTransport};

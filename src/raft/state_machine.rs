@@ -3,7 +3,7 @@
 //! *Invariants:* [`StateMachine::apply`] depends on the entry and the state alone: no clock, no randomness, no
 //! configuration. Equal entries in equal order give equal states and equal replies on every replica.
 //!
-//! *Not here:* what the entries mean (`ingest::shard`, `meta::state`).
+//! *Not here:* what the entries mean (`ingest::shard::machine`, `meta::state`).
 
 use std::io::{self, Read, Write};
 

@@ -18,7 +18,7 @@ pub mod compiled;
 pub mod file;
 pub mod result;
 pub mod schedule;
+pub mod serialize;
 pub mod template;
 pub mod unit_test;
-pub mod written;
 pub mod yaml;

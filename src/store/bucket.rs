@@ -37,9 +37,9 @@ use object_store::{
 };
 
 use super::error::Error;
+use super::fail_fast::FailFastStore;
 use super::layout;
 use super::mounted::MountedStore;
-use super::timely::FailFastStore;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;

@@ -41,8 +41,8 @@ use object_store::{
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::counted::{self, FetchStats};
 use super::error::Error;
+use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
 
 /// The unit of caching.
@@ -156,7 +156,7 @@ impl CachedStore {
     }
 
     fn count(&self, pick: fn(&FetchStats) -> &AtomicU64, n: usize) {
-        if let Some(stats) = counted::current() {
+        if let Some(stats) = fetch_stats::current() {
             pick(&stats).fetch_add(n as u64, Ordering::Relaxed);
         }
     }
@@ -240,7 +240,7 @@ impl CachedStore {
 
     /// Fetches consecutive parts in one request. They are cached before the request is removed from `inflight`.
     fn fetch(&self, location: Path, file: u128, parts: Range<u64>, keys: Vec<CachePartKey>) -> FetchFuture {
-        let (inner, stats) = (self.inner.clone(), counted::current());
+        let (inner, stats) = (self.inner.clone(), fetch_stats::current());
         let guard = InflightFetchGuard { inner: inner.clone(), keys };
         async move {
             let _guard = guard;
@@ -335,7 +335,7 @@ impl ObjectStore for CachedStore {
             && plain.if_unmodified_since.is_none();
         let Some(GetRange::Bounded(range)) = options.range.clone().filter(|_| is_plain) else {
             let result = self.inner.store.get_opts(location, options).await?;
-            if let Some(stats) = counted::current() {
+            if let Some(stats) = fetch_stats::current() {
                 stats.record_fetch(result.range.end.saturating_sub(result.range.start));
             }
             return Ok(result);

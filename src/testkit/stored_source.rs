@@ -18,8 +18,8 @@ use super::script::Storage;
 use crate::block::{BlockReader, FileRef, Kind};
 use crate::error::{self, Error};
 use crate::head::{Head, HeadOptions, Verdict};
-use crate::ingest::flush_block;
-use crate::ingest::shard::ClosedWindow;
+use crate::ingest::flush::blocks;
+use crate::ingest::shard::machine::ClosedWindow;
 use crate::model::labels::series_hash;
 use crate::model::{BlockName, Epoch, Histogram, Labels, ShardId, TenantId, is_stale};
 use crate::promql::memory::Point;
@@ -94,7 +94,7 @@ impl StoredSource {
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            let built = flush_block::build(snapshot, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
+            let built = blocks::build(snapshot, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
             for block in built {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;
                 self.blocks.push((sequence, reader));
@@ -106,7 +106,7 @@ impl StoredSource {
 }
 
 /// Uploads a block and opens it.
-async fn open(block: flush_block::FlushBlock) -> Result<BlockReader, Error> {
+async fn open(block: blocks::FlushBlock) -> Result<BlockReader, Error> {
     let failed = |e: &dyn std::fmt::Display| Error::new(error::Kind::Internal, e.to_string());
     let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let mut files = Vec::new();

@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
+mod bootstrap;
 mod compose;
-mod founding;
 mod helm;
 mod image;
 mod kubernetes;

@@ -17,7 +17,7 @@ mod exchange;
 mod group;
 mod head;
 mod join;
-mod waiting;
+mod pre_join;
 
 use std::sync::{Arc, OnceLock};
 
@@ -34,7 +34,7 @@ use crate::proto::v1::{
 };
 use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
-pub use waiting::PreJoinService;
+pub use pre_join::PreJoinService;
 
 /// Components that become available later in start-up.
 pub struct Roles {

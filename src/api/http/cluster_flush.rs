@@ -3,7 +3,7 @@
 //! *Invariants:* success means that each shard was flushed by a node that led it throughout, and that every table log
 //! in the bucket has all versions committed by meta up to then.
 //!
-//! *Not here:* flushing one node (`ingest::flush`).
+//! *Not here:* flushing one node (`ingest::flush::flusher`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

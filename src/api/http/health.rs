@@ -13,7 +13,7 @@ use axum::response::{Html, IntoResponse, Response};
 use super::App;
 use super::reply::ApiError;
 use crate::env::{CLOCK_TOLERANCE_MS, Clock};
-use crate::ingest::senders::SenderClockSkew;
+use crate::ingest::limits::sender_clocks::SenderClockSkew;
 use crate::telemetry::Exposition;
 
 /// Whether the node accepts requests.

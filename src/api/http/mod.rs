@@ -15,7 +15,6 @@
 //!
 //! *Not here:* logic beyond decoding requests and encoding responses (`ingest`, `query`).
 
-mod absent;
 mod access;
 mod active;
 mod admin;
@@ -29,7 +28,6 @@ mod cors;
 mod exemplars;
 mod federate;
 mod form;
-mod front;
 mod graph;
 mod health;
 mod json;
@@ -45,8 +43,10 @@ mod rules;
 mod search;
 mod self_metrics;
 mod server;
+mod startup;
 mod stats;
 mod status;
+mod stubs;
 mod tenant;
 mod times;
 mod write;
@@ -101,10 +101,10 @@ pub struct ProcessInfo {
 pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
-pub use front::StartupRouter;
 pub use health::Readiness;
 pub use ruler::Rules;
 pub use server::serve;
+pub use startup::StartupRouter;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
@@ -201,10 +201,10 @@ fn reading(app: &App) -> Router<App> {
         .route("/alerts", get(rules::alerts))
         .route("/alertmanagers", get(rules::alertmanagers))
         .route("/alerting/log", get(alert_log::alert_log))
-        .route("/targets", get(absent::targets))
-        .route("/targets/metadata", get(absent::targets_metadata))
-        .route("/scrape_pools", get(absent::scrape_pools))
-        .route("/notifications", get(absent::notifications))
+        .route("/targets", get(stubs::targets))
+        .route("/targets/metadata", get(stubs::targets_metadata))
+        .route("/scrape_pools", get(stubs::scrape_pools))
+        .route("/notifications", get(stubs::notifications))
         .route("/search/metric_names", get(search::metric_names).post(search::metric_names))
         .route("/search/label_names", get(search::label_names).post(search::label_names))
         .route("/search/label_values", get(search::label_values).post(search::label_values))

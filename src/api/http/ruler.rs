@@ -18,15 +18,15 @@ use super::reply::{ApiError, ErrorType, read_error};
 use super::tenant::Tenant;
 use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
-use crate::alerting::source::RuleFiles;
+use crate::alerting::group_task::RulerContext;
+use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::state::{CommandRejection, RuleState};
-use crate::alerting::work::RulerContext;
 use crate::alerting::{Definition, GroupKey, Origin};
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
 use crate::rules::file::{FileOptions, Group, read_group};
-use crate::rules::written::SerializedGroup;
+use crate::rules::serialize::SerializedGroup;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

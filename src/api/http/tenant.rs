@@ -7,7 +7,7 @@
 //!
 //! A caller restricted to some tenants must use one of them, see `access`.
 //!
-//! *Not here:* tenant limits (`ingest::admit`).
+//! *Not here:* tenant limits (`ingest::limits::admit`).
 
 use std::sync::Arc;
 

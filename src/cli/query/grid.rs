@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use super::answer::{ParsedResult, TextSeries};
-use super::when;
+use super::response::{ParsedResult, TextSeries};
+use super::time;
 use crate::cli::columns::{aligned, printable};
 
 /// Formats an aligned table. An instant result has a row per series and a column per label. A range result has a row
@@ -60,7 +60,7 @@ fn ranged(result: &ParsedResult, width: usize) -> String {
         let mut rows = vec![vec!["TIME".to_owned()]];
         rows[0].extend((from..to).map(|at| format!("#{}", at + 1)));
         for (ms, values) in &steps {
-            let mut row = vec![when::show(*ms as f64 / 1000.0)];
+            let mut row = vec![time::show(*ms as f64 / 1000.0)];
             row.extend(values[from..to].iter().map(|v| (*v).to_owned()));
             rows.push(row);
         }

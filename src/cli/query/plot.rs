@@ -6,8 +6,8 @@
 
 use anyhow::bail;
 
-use super::answer::ParsedResult;
-use super::{Screen, when};
+use super::response::ParsedResult;
+use super::{Screen, time};
 
 /// Height of the plot in rows of four dots each.
 const ROWS: usize = 16;
@@ -45,7 +45,7 @@ pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<Stri
         push_cells(&mut out, cells, screen.colour);
         out.push('\n');
     }
-    let (from, to) = (when::show(scene.x.0), when::show(scene.x.1));
+    let (from, to) = (time::show(scene.x.0), time::show(scene.x.1));
     out.push_str(&format!("{:margin$} └{}\n", "", "─".repeat(columns)));
     let gap = columns.saturating_sub(from.len() + to.len());
     let times = if gap > 0 { format!("{from}{}{to}", " ".repeat(gap)) } else { from };

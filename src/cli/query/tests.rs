@@ -66,10 +66,10 @@ fn rejects_invalid_ranges_and_steps() {
 #[test]
 fn errors_and_warnings_of_the_server_are_readable() {
     let message =
-        answer::parse(br#"{"status":"error","errorType":"bad_data","error":"1:3: parse error"}"#).unwrap_err();
+        response::parse(br#"{"status":"error","errorType":"bad_data","error":"1:3: parse error"}"#).unwrap_err();
     assert_eq!(message.to_string(), "the server refused (bad_data): 1:3: parse error");
-    assert!(answer::parse(b"<html>").is_err());
-    let reply = answer::parse(br#"{"status":"success","data":{},"warnings":["w"],"infos":["i"]}"#).unwrap();
+    assert!(response::parse(b"<html>").is_err());
+    let reply = response::parse(br#"{"status":"success","data":{},"warnings":["w"],"infos":["i"]}"#).unwrap();
     assert_eq!((reply.warnings, reply.infos), (vec!["w".to_owned()], vec!["i".to_owned()]));
     assert!(ParsedResult::from_data(&json!({"resultType": "tensor"})).is_err());
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::BackfillArgs;
 use super::server::{finish, run};
 use crate::cli::columns::printable;
-use crate::cli::query::when;
+use crate::cli::query::time;
 use crate::cli::server::client;
 use crate::env::{Clock, SystemClock};
 
@@ -26,7 +26,7 @@ pub fn backfill(args: &BackfillArgs) -> ExitCode {
     finish(run(async {
         let now_ms = SystemClock::new().now_ms();
         let parse_time = |flag: &str, text: &String| {
-            when::parse_ms(text, now_ms).map(when::seconds).with_context(|| format!("--{flag}"))
+            time::parse_ms(text, now_ms).map(time::seconds).with_context(|| format!("--{flag}"))
         };
         let parameters = [
             ("start", Some(parse_time("start", &args.start)?)),

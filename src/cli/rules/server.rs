@@ -17,7 +17,7 @@ use crate::cli::columns::printable;
 use crate::cli::server::client;
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, Group, read, read_group};
-use crate::rules::written::SerializedGroup;
+use crate::rules::serialize::SerializedGroup;
 
 /// Groups by namespace and name.
 type GroupsByName = BTreeMap<(String, String), Group>;

@@ -3,7 +3,7 @@
 //! *Invariants:* [`LabelWriter::finish`] returns canonical form (`model::labels`): names strictly ascending, nothing
 //! empty, valid UTF-8. Memory is reused; nothing is allocated per label.
 //!
-//! *Not here:* wire format, limits of a tenant (`ingest::admit`).
+//! *Not here:* wire format, limits of a tenant (`ingest::limits::admit`).
 //!
 //! Well-behaved senders sort their labels, so labels are written as they arrive and their order is checked using the
 //! first eight bytes of each name. UTF-8 is validated once per set, not per label. This is safe because length prefixes

@@ -3,11 +3,12 @@
 //! *Invariants:* any input yields a batch or an error, without panicking or exceeding the memory limits. A batch holds
 //! only canonical label sets and valid histograms; rejected rows are counted in its `Rejections`.
 //!
-//! *Not here:* limits of tenants and time (`ingest::admit`), HTTP (`api`).
+//! *Not here:* limits of tenants and time (`ingest::limits::admit`), HTTP (`api`).
 
 mod assembly;
 mod decoder;
 mod error;
+pub mod exposition;
 mod histogram;
 mod labels;
 mod pool;

@@ -4,7 +4,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::answer::{Committed, MetaReply, Refusal};
+use crate::meta::reply::{Committed, MetaReply, Refusal};
 use crate::testkit::golden::golden_list;
 
 fn tenant() -> impl Strategy<Value = TenantId> {

@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::env::SystemClock;
-use crate::meta::answer::Committed;
 use crate::meta::cluster::Node;
 use crate::meta::command::{Commit, Init};
 use crate::meta::machine::MetaMachine;
 use crate::meta::rebuild;
+use crate::meta::reply::Committed;
 use crate::meta::state::ClusterId;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
 use crate::raft::{ReplicaId, StateMachine};

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group};
 use crate::meta::command::{Commit, Init, Join, RestoredTable};
-use crate::meta::noted_time::RecordedTime;
+use crate::meta::recorded_time::RecordedTime;
 use crate::meta::shard_map::ShardMap;
 use crate::meta::state::{ClusterId, Table, TableTransaction};
 use crate::model::{Epoch, NodeId, ShardId, TenantId};

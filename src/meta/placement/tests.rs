@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::answer::MetaReply;
 use crate::meta::command::{Command, Init, Join};
+use crate::meta::reply::MetaReply;
 use crate::meta::state::ClusterId;
 
 const SHARDS: u32 = 12;

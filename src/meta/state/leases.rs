@@ -4,7 +4,7 @@
 //! renewal it saw, so a holder that has renewed since keeps its leases.
 
 use super::State;
-use crate::meta::answer::{MetaReply, Refusal};
+use crate::meta::reply::{MetaReply, Refusal};
 use crate::model::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,10 +11,10 @@
 use std::collections::BTreeSet;
 
 use super::State;
-use crate::meta::answer::{MetaReply, Refusal};
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
 use crate::meta::command::{Init, Join};
 use crate::meta::protocol;
+use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::ShardMap;
 use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, GroupKind};

@@ -11,7 +11,7 @@
 //! Source: Prometheus `util/stats/query_stats.go` and its callers in `promql/engine.go`.
 
 use super::column::Column;
-use super::reader::RangeSamples;
+use super::pipeline::reader::RangeSamples;
 use crate::model::{Histogram, StepGrid};
 use crate::promql::functions::window::{Edges, Windows, is_absent};
 use crate::promql::plan::{NodeId, Op, Plan};

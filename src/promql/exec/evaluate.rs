@@ -7,23 +7,25 @@
 //! *Not here:* the individual operators (the other modules of `exec`), reuse of common subexpressions (`exec::shared`).
 
 use super::EngineOptions;
-use super::binary::Elements;
-use super::call::{self, Call};
+use super::aggregation::partial::Partials;
+use super::calls::call::{self, Call};
+use super::calls::info::info;
+use super::calls::range::{self, RangeFunction};
 use super::column::{Column, ScalarColumn, Series, Value, Vector};
 use super::control::{Budget, CancelToken};
 use super::error::Error;
-use super::helpers::Helpers;
-use super::info::info;
-use super::join::Join;
-use super::partial::Partials;
-use super::range::{self, RangeFunction};
-use super::reader::{RangeSamples, read_all};
+use super::operators::binary::Elements;
+use super::operators::join::Join;
+use super::operators::set::set_operation;
+use super::pipeline::helpers::Helpers;
+use super::pipeline::reader::{RangeSamples, read_all};
+use super::pipeline::stage::Stage;
+use super::pipeline::stream::{
+    Context, Pipeline, Ranked, as_stored, as_they_come, in_label_order, in_reading_order, per_step,
+};
+use super::pipeline::work::{Leaf, NameRemoval, Rules};
 use super::result::RangeSeries;
-use super::set::set_operation;
 use super::shared::{Fetched, Said, Values};
-use super::stage::Stage;
-use super::stream::{Context, Pipeline, Ranked, as_stored, as_they_come, in_label_order, in_reading_order, per_step};
-use super::work::{Leaf, NameRemoval, Rules};
 use crate::model::{Columns, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::ABSENT;

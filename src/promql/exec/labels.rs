@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* keys are canonical label sets, so equal keys mean equal labels and no hash can collide.
 //!
-//! *Not here:* values (`aggregate`, `join`).
+//! *Not here:* values (`aggregation::aggregate`, `operators::join`).
 
 use std::sync::Arc;
 

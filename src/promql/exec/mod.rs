@@ -21,39 +21,27 @@
 //!
 //! *Not here:* parsing, planning, tenants and timeouts (`query`).
 
-pub mod aggregate;
-pub mod binary;
-pub mod call;
-pub mod cells;
-pub mod classic;
+mod aggregation;
+mod calls;
 pub mod column;
 pub mod control;
 pub mod counts;
 pub mod error;
 pub mod evaluate;
-pub mod grouping;
-pub mod helpers;
-pub mod histogram_cell;
 pub mod histogram_notes;
-pub mod info;
-pub mod join;
 pub mod labels;
-pub mod parallel;
-pub mod partial;
-pub mod range;
-pub mod range_histogram;
-pub mod reader;
+mod operators;
+mod pipeline;
 pub mod result;
-pub mod select;
-pub mod select_k;
-pub mod set;
 pub mod shared;
 pub mod sort;
-pub mod stage;
-pub mod stream;
 #[cfg(test)]
 mod tests;
-pub mod work;
+
+pub use aggregation::{aggregate, cells, grouping, histogram_cell, partial, select_k};
+pub use calls::{call, classic, info, range, range_histogram};
+pub use operators::{binary, join, set};
+pub use pipeline::{helpers, parallel, reader, select, stage, stream, work};
 
 use std::sync::Arc;
 
@@ -66,12 +54,12 @@ use super::plan::{self, Fragment, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, Entangled};
 use crate::model::StepGrid;
+use aggregation::partial::{Partial, Partials};
 use control::{Budget, CancelToken, Limits, Meter};
 use counts::SampleCounts;
 use error::Error;
 use evaluate::Evaluation;
-use helpers::Helpers;
-use partial::{Partial, Partials};
+use pipeline::helpers::Helpers;
 use result::{QueryResult, QueryStats};
 
 /// Maximum concurrent storage requests per query.

@@ -20,7 +20,7 @@
 //! - Step-invariant subexpressions are evaluated at one step and repeated by [`Op::Repeat`].
 //! - A plan contains no label sets of stored series.
 //!
-//! *Not here:* evaluation (`exec`), distribution across the cluster (`query::distribute`).
+//! *Not here:* evaluation (`exec`), distribution across the cluster (`query::remote::fragments_client`).
 
 mod build;
 mod fragment;

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 
 use super::*;
-use crate::store::counted::with_fetch_stats;
 use crate::store::faulty::{Fault, FaultyStore};
+use crate::store::fetch_stats::with_fetch_stats;
 
 fn content(len: usize) -> Bytes {
     (0..len).map(|i| (i * 31 / 7) as u8).collect::<Vec<_>>().into()

@@ -5,10 +5,10 @@
 //!
 //! *Not here:* aggregations that select series (`ranking`).
 
-use super::apart::UnpackedHistogram;
 use super::evaluator::Evaluator;
 use super::notes::{self, HistogramOperation};
 use super::running::{self, Sum};
+use super::unpacked::UnpackedHistogram;
 use super::value::{Sample, Samples, Series};
 use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Aggregate, AggregateOp, Expr, ExprId};
@@ -196,7 +196,7 @@ fn add_to_mean(
     mean: &mut UnpackedHistogram,
     h: &Histogram,
     count: f64,
-) -> Result<super::apart::Mismatches, super::apart::Incompatible> {
+) -> Result<super::unpacked::Mismatches, super::unpacked::Incompatible> {
     mean.scale(|v| v * ((count - 1.0) / count));
     let mut part = UnpackedHistogram::of(h);
     part.scale(|v| v / count);

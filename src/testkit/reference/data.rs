@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::apart::is_reset;
+use super::unpacked::is_reset;
 use super::value::Sample;
 use crate::model::{Columns, Histogram, Labels, Matcher, ResetHint};
 use crate::promql::memory::MemorySource;

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::apart::UnpackedHistogram;
 use super::evaluator::Evaluator;
 use super::native;
 use super::notes::{self, HistogramOperation};
 use super::trim::trimmed;
+use super::unpacked::UnpackedHistogram;
 use super::value::{self, Sample, Series};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::ast::{Binary, BinaryOp};

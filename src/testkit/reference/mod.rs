@@ -15,7 +15,6 @@
 //! *Not here:* speed, limits, cancellation.
 
 mod aggregate;
-mod apart;
 mod call;
 mod classic;
 mod data;
@@ -36,6 +35,7 @@ mod relabel;
 mod running;
 mod trend;
 mod trim;
+mod unpacked;
 mod value;
 
 use std::collections::HashSet;

@@ -3,7 +3,7 @@
 //! *Invariants:* interpolation is logarithmic in exponential buckets and linear in zero and custom buckets. NaN
 //! observations are included in the count, belong to no bucket, and make the sum NaN.
 //!
-//! *Not here:* sums (`apart`), classic histograms (`classic`).
+//! *Not here:* sums (`unpacked`), classic histograms (`classic`).
 
 use std::sync::Arc;
 

@@ -5,12 +5,12 @@
 //!
 //! *Not here:* `anchored` and `smoothed` (`extended`).
 
-use super::apart::{UnpackedHistogram, is_reset};
 use super::data::{FloatPoint, HistogramPoint, Point, Window};
 use super::evaluator::Evaluator;
 use super::native;
 use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
+use super::unpacked::{UnpackedHistogram, is_reset};
 use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
 use crate::promql::signature::FunctionName;

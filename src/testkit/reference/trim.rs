@@ -5,7 +5,7 @@
 //!
 //! *Not here:* quantiles (`native`).
 
-use super::apart::UnpackedHistogram;
+use super::unpacked::UnpackedHistogram;
 use crate::model::Histogram;
 use crate::model::buckets::{Bucket, buckets};
 

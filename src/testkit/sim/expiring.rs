@@ -14,7 +14,7 @@ use super::workload::{REQUEST_TIMEOUT, select_of};
 use super::world::{NODES, World};
 use crate::config::Limits;
 use crate::env::{Rng, SeededRng};
-use crate::ingest::exposition::push;
+use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::Rejections;
 use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::store::layout::{self, DirEncoding, TableDir};

@@ -15,7 +15,7 @@ use super::workload::{OUT_OF_ORDER, select_of};
 use super::world::{NODES, World};
 use crate::env::Rng;
 use crate::error::Kind;
-use crate::ingest::exposition::push;
+use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 

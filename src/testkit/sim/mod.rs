@@ -18,12 +18,12 @@
 //!
 //! *Not here:* connections, HTTP, threads and PromQL evaluation on them; the multi-seed runner (`tests/simulate.rs`).
 
+mod bootstrap;
 mod bucket;
 mod clock;
 mod disk;
 mod expiring;
 mod faults;
-mod founding;
 mod history;
 mod imports;
 mod invariants;

@@ -3,7 +3,7 @@
 //! *Invariants:* at most one process per node is alive. A crashed process loses all outside effect immediately, before
 //! its tasks are aborted.
 //!
-//! *Not here:* the crash schedule (`faults`), cluster bootstrap (`founding`).
+//! *Not here:* the crash schedule (`faults`), cluster bootstrap (`bootstrap`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,21 +16,21 @@ use prometheus_client::registry::Registry;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::bootstrap;
 use super::clock::SimClock;
 use super::disk::NodeDisk;
-use super::founding;
 use super::network::{Listener, Port};
 use super::planted::flush_again;
 use super::world::{DISK_US, World};
 use super::{Planted, bucket, rules};
-use crate::alerting::work::RulerContext;
+use crate::alerting::group_task::RulerContext;
 use crate::api::grpc;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{self, Leases, META};
 use crate::model::NodeId;
+use crate::node::components::{Components, Metrics};
 use crate::node::identity::NodeIdentity;
-use crate::node::parts::{Components, Metrics};
 use crate::peers::{self, Peers};
 use crate::query::Queries;
 use crate::raft::{Bootstrap, Host, HostOptions, Router};
@@ -186,9 +186,10 @@ impl World {
         (clock, cluster_clock): (Arc<dyn Clock>, Option<Arc<ClusterClock>>),
     ) -> anyhow::Result<SimProcess> {
         let (alive, peers) = (port.alive.clone(), Peers::simulated(port.transport()));
-        peers.identify(peers::Identity { cluster: founding::CLUSTER.to_string(), node: NodeId(id) });
+        peers.identify(peers::Identity { cluster: bootstrap::CLUSTER.to_string(), node: NodeId(id) });
         let (machine, views) = meta::MetaMachine::new();
-        let initial = Bootstrap::Members { replica: founding::meta_replica(id), members: founding::initial_members() };
+        let initial =
+            Bootstrap::Members { replica: bootstrap::meta_replica(id), members: bootstrap::initial_members() };
         let bootstrap = if host.stored_replica(META).is_some() { Bootstrap::Resume } else { initial };
         let group = host.start_group(META, Box::new(machine), bootstrap).await?;
         let meta = meta::Client { group, views, peers: peers.clone(), clock: clock.clone() };
@@ -198,7 +199,12 @@ impl World {
             config: self.config.clone(),
             clock,
             host: host.clone(),
-            me: NodeIdentity::new(founding::CLUSTER.to_string(), NodeId(id), founding::meta_replica(id), String::new()),
+            me: NodeIdentity::new(
+                bootstrap::CLUSTER.to_string(),
+                NodeId(id),
+                bootstrap::meta_replica(id),
+                String::new(),
+            ),
             roles: Arc::default(),
             tables: Arc::new(Tables::new(bucket.clone(), metrics.store.clone())),
             bucket: bucket.clone(),

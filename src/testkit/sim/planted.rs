@@ -10,11 +10,11 @@ use futures::future::BoxFuture;
 
 use crate::alerting::GroupKey;
 use crate::alerting::command::{Decide, DecisionBase};
+use crate::alerting::group_task::RulerContext;
 use crate::alerting::state::{RuleGroup, RuleState, StepPosition};
-use crate::alerting::work::RulerContext;
-use crate::ingest::flush::Flusher;
-use crate::ingest::flush_block::build;
-use crate::ingest::ingester::Shard;
+use crate::ingest::flush::blocks::build;
+use crate::ingest::flush::flusher::Flusher;
+use crate::ingest::shard::ingester::Shard;
 use crate::meta::upgrade::{directory_for, schema_for};
 use crate::meta::{Command, Commit};
 use crate::model::BlockName;
@@ -58,7 +58,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     Some(())
 }
 
-/// Evaluates a group like `alerting::work`, but without rewriting the last decision.
+/// Evaluates a group like `alerting::group_task`, but without rewriting the last decision.
 pub(super) fn forgetful_work(tools: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = tools.load_group(&key).await {

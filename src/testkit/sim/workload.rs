@@ -20,7 +20,7 @@ use super::node::SimProcess;
 use super::world::{CLIENTS, NODES, World};
 use crate::env::Rng;
 use crate::error::Error;
-use crate::ingest::exposition::push;
+use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::{Batch, Columns, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::promql::source::{SelectRequest, Source};

@@ -12,10 +12,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::bootstrap;
 use super::bucket::SimBucket;
 use super::clock::SimClock;
 use super::expiring;
-use super::founding;
 use super::history::History;
 use super::invariants::{
     Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_stays,
@@ -28,7 +28,7 @@ use super::workload::{OUT_OF_ORDER, dir, tenant};
 use super::{Options, Planted, SimOutcome};
 use crate::config::{ByteSize, Config, Limits, LiveConfig};
 use crate::env::{Clock, Rng, SeededRng};
-use crate::ingest::ingester::Shard;
+use crate::ingest::shard::ingester::Shard;
 use crate::meta::{self, shard_group};
 use crate::model::{Epoch, ShardId};
 use crate::raft::{Group, GroupId};
@@ -185,7 +185,7 @@ impl World {
         for id in 1..=NODES {
             self.start(id).await;
         }
-        founding::bootstrap(self).await;
+        bootstrap::bootstrap(self).await;
     }
 
     /// Ends the fault phase. Crashed nodes restart by themselves.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* an invalid file is rejected entirely, as is one with a Prometheus setting that this server lacks.
 //!
-//! *Not here:* certificates (`keys`), checking passwords (`passwords`).
+//! *Not here:* certificates (`tls`), checking passwords (`passwords`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::Caller;
-use super::keys::ServerTls;
+use super::tls::ServerTls;
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 

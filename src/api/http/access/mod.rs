@@ -6,11 +6,11 @@
 //! *Invariants:* without users or tokens, every request is allowed. With them, only the health and readiness paths are
 //! open. A caller restricted to tenants gets no data about other tenants or the node as a whole.
 //!
-//! *Not here:* the file and TLS (`file`, `keys`), other nodes (`peers::tls`).
+//! *Not here:* the file and TLS (`file`, `tls`), other nodes (`peers::tls`).
 
 mod file;
-mod keys;
 mod passwords;
+mod tls;
 
 use std::convert::Infallible;
 use std::path::Path;

@@ -20,7 +20,7 @@ use super::super::world::{CLIENTS, World};
 use super::head_of;
 use crate::block::BlockReader;
 use crate::head::WindowState;
-use crate::ingest::ingester::Shard;
+use crate::ingest::shard::ingester::Shard;
 use crate::meta::shard_group;
 use crate::model::{BlockName, TimeRange};
 use crate::raft::GroupId;

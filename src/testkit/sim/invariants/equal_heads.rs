@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::super::world::{CLIENTS, NODES, World};
 use super::head_of;
-use crate::ingest::ingester::Shard;
+use crate::ingest::shard::ingester::Shard;
 use crate::raft::GroupId;
 
 /// For each group and log index, the first node seen at it and the digest of its head.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 
 use super::super::world::{NODES, World};
-use crate::ingest::exposition::push;
+use crate::ingest::decode::exposition::push;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::{Batch, Labels, SampleRow, TenantId};
 

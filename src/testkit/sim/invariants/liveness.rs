@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::super::world::{CLIENTS, NODES, World};
 use super::reads_see_acks;
 use crate::env::CLOCK_TOLERANCE_MS;
-use crate::ingest::ingester::Shard;
+use crate::ingest::shard::ingester::Shard;
 use crate::meta::State;
 use crate::meta::membership::attainable;
 use crate::model::TimeRange;

@@ -24,7 +24,7 @@ pub(super) use promises_are_kept::Promises;
 
 use super::workload::tenant;
 use super::world::World;
-use crate::ingest::ingester::Shard;
+use crate::ingest::shard::ingester::Shard;
 use crate::model::{Columns, Matcher, TimeRange};
 
 /// Returns a client's samples in a replica's head.

@@ -1,0 +1,92 @@
+//! Builds the blocks of a closed window, one per tenant, with their catalog entries.
+//!
+//! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
+//! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
+//!
+//! *Not here:* uploading and committing (`ingest::flush::flusher`).
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+
+use crate::block::{self, BlockFile, BlockWriter, SeriesInput, WriterOptions};
+use crate::head::{TenantWindow, WindowSnapshot};
+use crate::ingest::IngestError;
+use crate::ingest::shard::machine::ClosedWindow;
+use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
+use crate::store::AddFile;
+use crate::store::catalog::actions::{BlockTags, FileStats};
+use crate::store::layout::DataFile;
+
+/// Flushed blocks hold samples at their original resolution.
+const RAW: &str = "raw";
+
+/// A tenant's block, ready to be uploaded.
+pub struct FlushBlock {
+    pub tenant: TenantId,
+    /// Catalog entry and contents of each file.
+    pub files: Vec<(AddFile, Bytes)>,
+    pub samples: u64,
+}
+
+/// Builds the blocks of a window. CPU-intensive: run it on a blocking thread.
+pub fn build(
+    snapshot: WindowSnapshot,
+    name: BlockName,
+    shard: ShardId,
+    epoch: Epoch,
+    window: ClosedWindow,
+    modified_ms: i64,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    let mut built = Vec::with_capacity(snapshot.tenants.len());
+    for part in snapshot.tenants {
+        let tenant = part.tenant.clone();
+        let block = write(part, &name)?;
+        if block.files.is_empty() {
+            continue;
+        }
+        let tags = BlockTags {
+            range: TimeRange::new(block.min_ts, block.max_ts),
+            shard: Some(shard),
+            epoch: Some(epoch),
+            window_start: window.start,
+            generation: window.generation,
+            sequence: window.sequence,
+            samples: block.samples,
+        };
+        let samples = block.samples;
+        built.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });
+    }
+    Ok(built)
+}
+
+/// Pairs the files of a block with their catalog entries.
+pub(crate) fn files_of(block: block::Block, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
+    let stored = block.stored_name();
+    let add = |file: BlockFile| {
+        let add = AddFile {
+            file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored.clone()),
+            size: file.bytes.len() as u64,
+            modified_ms,
+            stats: FileStats::of(&file),
+            tags: tags.clone(),
+        };
+        (add, file.bytes)
+    };
+    block.files.into_iter().map(add).collect()
+}
+
+fn write(part: TenantWindow, name: &BlockName) -> Result<block::Block, IngestError> {
+    let mut exemplars: HashMap<Labels, Vec<crate::model::Exemplar>> =
+        part.exemplars.into_iter().map(|e| (e.labels, e.exemplars)).collect();
+    let mut series: Vec<_> = part.series.iter().map(|s| (block::order::Key::new(&s.labels), s)).collect();
+    series.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut writer = BlockWriter::new(WriterOptions::flush(name.clone()).for_tenant(&part.tenant))?;
+    let mut samples = Columns::default();
+    for (_, one) in &series {
+        one.decode(&mut samples)?;
+        let exemplars = exemplars.remove(&one.labels).unwrap_or_default();
+        writer.push(SeriesInput { labels: &one.labels, hash: one.hash, samples: &samples, exemplars: &exemplars })?;
+    }
+    Ok(writer.finish()?)
+}

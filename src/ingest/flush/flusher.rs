@@ -1,0 +1,357 @@
+//! Flushes windows from the heads to the tenants' tables.
+//!
+//! *Terms:*
+//! - *sequence*: the number a shard assigns to a window generation when it closes it.
+//! - *late window*: a window that was already due when it received its samples.
+//!
+//! *Flow:*
+//! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
+//! 2. Build one block per tenant and upload it.
+//! 3. Commit the blocks through meta.
+//! 4. Propose `Flushed`, which makes every replica drop the window.
+//!
+//! *Invariants:*
+//! - Every step can be repeated. Blocks are named by (epoch, shard, window, sequence) and their contents, and the
+//!   commit is idempotent by (shard, sequence).
+//! - A window is dropped from the head only after meta has committed its flush.
+//! - A shard's windows are flushed in sequence order.
+//! - Only a shard's leader flushes, and only data that is durable on its own disk.
+//!
+//! *Not here:* the block format (`block`), copying versions to the bucket (`meta::copier`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::{Mutex, Notify};
+
+use super::blocks::{FlushBlock, build};
+use super::pressure::{HeadMemory, largest};
+use crate::env::{Clock, crash, work};
+use crate::head::WindowState;
+use crate::ingest::IngestError;
+use crate::ingest::metrics::Metrics;
+use crate::ingest::shard::entry::{close_entry, flushed_entry, seal_entry};
+use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::machine::ClosedWindow;
+use crate::ingest::shard::registry::Shards;
+use crate::meta::upgrade::{directory_for, schema_for};
+use crate::meta::{self, Command, Commit, MetaReply, Views, shard_of_group};
+use crate::model::time::WINDOW_MS;
+use crate::model::{BlockName, TenantId};
+use crate::raft::GroupId;
+use crate::store::Bucket;
+use crate::store::catalog::actions::TableSchema;
+use crate::store::layout::flush_app_id;
+
+/// Minimum time between two closes caused by memory pressure.
+const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Timeout for committing one flush step, so that a shard without a majority does not block the others. The step is
+/// retried later.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Above this many windows in a head, every check closes late windows, to stay clear of the head's window limit.
+const MANY_WINDOWS: usize = 256;
+
+/// How often to check whether the log has been synced.
+const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+const UPLOAD_CONCURRENCY: usize = 4;
+
+#[derive(Debug, Clone)]
+pub struct FlushOptions {
+    /// How often late windows are closed.
+    pub late_interval: Duration,
+    /// How long after its end a window accepts late samples into its first generation, milliseconds.
+    pub out_of_order_ms: i64,
+    /// Head memory above which windows are closed early.
+    pub pressure_bytes: u64,
+}
+
+/// When windows were last closed for each recurring reason, to limit how often that happens.
+#[derive(Debug, Default)]
+pub struct LastCloseTimes {
+    /// The last close caused by memory pressure.
+    under_pressure: Option<Duration>,
+    /// The last close of late windows.
+    late: Option<Duration>,
+}
+
+/// Moves windows to the table.
+pub struct Flusher {
+    /// The shards of this node.
+    pub shards: Shards,
+    pub meta: meta::Client,
+    pub views: Views,
+    pub bucket: Bucket,
+    /// Columns of the tables.
+    pub schema: TableSchema,
+    pub clock: Arc<dyn Clock>,
+    pub options: FlushOptions,
+    pub metrics: Metrics,
+    /// Held during a pass, so that only one runs at a time.
+    pub pass: Mutex<LastCloseTimes>,
+    /// Triggers a pass before the next scheduled check.
+    pub trigger: Notify,
+}
+
+impl Flusher {
+    /// Runs a pass every `interval` and when triggered, until dropped.
+    pub async fn run(self: Arc<Self>, interval: Duration) {
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                () = self.trigger.notified() => {}
+            }
+            if let Err(e) = self.flush_due().await {
+                tracing::debug!(error = %e, "flush will be retried");
+            }
+        }
+    }
+
+    /// Closes and flushes the windows that are due, by age or because of memory pressure.
+    pub async fn flush_due(&self) -> Result<(), IngestError> {
+        let mut last = self.pass.lock().await;
+        let now = self.clock.now_ms();
+        let monotonic = self.clock.monotonic();
+        let has_elapsed =
+            |last: Option<Duration>, pause| last.is_none_or(|last| monotonic.saturating_sub(last) >= pause);
+        // Memory is freed only after the flush, so closing again immediately would just produce small blocks.
+        let under_pressure = if has_elapsed(last.under_pressure, PRESSURE_CLOSE_INTERVAL) {
+            self.under_pressure()
+        } else {
+            BTreeSet::new()
+        };
+        if !under_pressure.is_empty() {
+            last.under_pressure = Some(monotonic);
+        }
+        let is_crowded = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
+        let late = has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(is_crowded);
+        if late {
+            last.late = Some(monotonic);
+        }
+        let late_ms = if late { i64::MAX } else { self.options.late_interval.as_millis() as i64 };
+        for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
+            let ended = self.has_ended(shard);
+            let closed = async {
+                if ended && !shard.state.read().ledger.sealed {
+                    self.propose_step(shard, seal_entry()).await?;
+                }
+                let is_due =
+                    |start| ended || (0..late_ms).contains(&(now - start - WINDOW_MS - self.options.out_of_order_ms));
+                let group = shard.group.id();
+                let is_due = |start| is_due(start) || under_pressure.contains(&(group, start));
+                self.close(shard, &shard.windows_to_close(is_due)).await
+            };
+            if let Err(e) = closed.await {
+                // Carry on, so that this shard does not block the others.
+                tracing::warn!(shard = %shard.id, error = %e, "closing windows failed, trying again");
+            }
+        }
+        let flushed = self.flush_closed().await;
+        // A shard that fails to flush must not keep other epochs from retiring.
+        self.report_empty().await?;
+        flushed
+    }
+
+    /// Open windows to close because of memory pressure. Returns none if a flush would free little, which means the
+    /// memory belongs to series that are still being written.
+    fn under_pressure(&self) -> BTreeSet<(GroupId, i64)> {
+        let (shards, mut memory, mut windows) = (self.shards.all(), HeadMemory::default(), Vec::new());
+        for shard in shards.iter() {
+            let open = memory.add(&shard.state.read().head);
+            if shard.group.is_leader() {
+                windows.extend(open.into_iter().map(|w| (w.bytes, (shard.group.id(), w.start))));
+            }
+        }
+        let is_over_limit = memory.used > self.options.pressure_bytes;
+        let relief = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
+        self.metrics.head_unrelieved.set(i64::from(relief.is_none()));
+        relief.map_or_else(BTreeSet::new, |trigger| largest(windows, memory.sample_bytes_for(trigger)))
+    }
+
+    /// Whether the shard's epoch has been superseded.
+    fn has_ended(&self, shard: &Shard) -> bool {
+        let newest = self.views.current().shard_map.epoch;
+        shard_of_group(shard.group.id()).is_some_and(|(epoch, _)| epoch < newest)
+    }
+
+    /// Reports the empty shards of ended epochs to meta, which retires an epoch once all its shards are empty.
+    async fn report_empty(&self) -> Result<(), IngestError> {
+        for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_ended(s)) {
+            let group = shard.group.id();
+            if !shard.state.read().is_drained() || self.views.current().emptied.contains(&group) {
+                continue;
+            }
+            match self.meta.propose(Command::Emptied(group)).await.map_err(IngestError::Meta)? {
+                MetaReply::Refused(refusal) => {
+                    tracing::warn!(shard = %shard.id, %refusal, "meta refused to retire an empty shard")
+                }
+                _ => tracing::info!(shard = %shard.id, group = group.0, "shard of an ended epoch is empty"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes and flushes all windows of the shards led here. Returns the shards that were flushed completely.
+    pub async fn flush_all(&self) -> Result<Vec<GroupId>, IngestError> {
+        let _one = self.pass.lock().await;
+        let mut closed = Vec::new();
+        for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
+            let due = shard.windows_to_close(|_| true);
+            self.close(shard, &due).await?;
+            closed.push(Arc::clone(shard));
+        }
+        self.flush_closed().await?;
+        // If leadership moved meanwhile, the new leader finishes the flush.
+        closed.retain(|shard| shard.state.read().ledger.closed.is_empty());
+        Ok(closed.iter().map(|shard| shard.group.id()).collect())
+    }
+
+    async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
+        for start in starts {
+            self.propose_step(shard, close_entry(*start)).await?;
+            crash::point("flush-closed");
+        }
+        Ok(())
+    }
+
+    async fn propose_step(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
+        let committed = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
+        committed.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
+        Ok(())
+    }
+
+    /// Flushes all closed windows. A failing shard does not block the others. Returns the first error.
+    async fn flush_closed(&self) -> Result<(), IngestError> {
+        let mut outcome = Ok(());
+        for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
+            if let Err(e) = self.flush_shard(shard).await {
+                self.metrics.flush_failures.inc();
+                let what = "flush failed, the windows stay in memory and in the log until it succeeds";
+                tracing::warn!(shard = %shard.id, error = %e, "{what}");
+                outcome = outcome.and(Err(e));
+            }
+        }
+        outcome
+    }
+
+    async fn flush_shard(&self, shard: &Arc<Shard>) -> Result<(), IngestError> {
+        let closed = shard.state.read().ledger.closed.clone();
+        for window in closed {
+            self.flush_window(shard, window).await?;
+        }
+        Ok(())
+    }
+
+    async fn flush_window(&self, shard: &Arc<Shard>, window: ClosedWindow) -> Result<(), IngestError> {
+        if let Some(tables) = self.committed(shard, window.sequence).await? {
+            return self.propose_flushed(shard, window, &tables).await;
+        }
+        let began = self.clock.monotonic();
+        // The applied entries of the window must be on this node's own disk before their block may exist elsewhere.
+        let closed_by = shard.group.applied_index();
+        while shard.group.flushed_index() < closed_by {
+            tokio::time::sleep(SYNC_POLL_INTERVAL).await;
+        }
+        let uploaded_ms = self.clock.now_ms();
+        let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
+        let snapshot = shard.state.read().head.window_series(window.start, window.generation);
+        let (shard_id, epoch) = (shard.id, shard.epoch);
+        let work = async move { build(snapshot, name, shard_id, epoch, window, uploaded_ms) };
+        let built = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
+        // Upload and commit must use the same schema, because it determines where the files are located.
+        let schema = schema_for(&self.views.current(), &self.schema);
+        self.upload(&built, &schema).await?;
+        crash::point("flush-uploaded");
+        let versions = self.commit(shard, window, uploaded_ms, &built, schema).await?;
+        crash::point("flush-committed");
+        self.propose_flushed(shard, window, &versions).await?;
+        let samples: u64 = built.iter().map(|b| b.samples).sum();
+        let bytes: u64 = built.iter().flat_map(|b| &b.files).map(|f| f.1.len() as u64).sum();
+        self.metrics.flushed(samples, bytes, self.clock.monotonic().saturating_sub(began));
+        tracing::info!(shard = %shard.id, window = window.start, sequence = window.sequence, samples, bytes, "window flushed");
+        Ok(())
+    }
+
+    /// Returns the table versions if meta has already committed this flush, perhaps for a leader that has since died.
+    async fn committed(&self, shard: &Shard, sequence: u64) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
+        self.meta.barrier().await?;
+        let state = self.views.current();
+        let app = flush_app_id(shard.epoch, shard.id);
+        if state.applications.get(&app).is_none_or(|last| *last < sequence) {
+            return Ok(None);
+        }
+        let version = |(tenant, table): (&TenantId, &Arc<meta::Table>)| {
+            table.transactions.get(&app).map(|committed| (tenant.clone(), committed.version))
+        };
+        Ok(Some(state.tables.iter().filter_map(version).collect()))
+    }
+
+    /// Proposes `Flushed`, so that every replica drops the window.
+    async fn propose_flushed(
+        &self,
+        shard: &Shard,
+        window: ClosedWindow,
+        versions: &BTreeMap<TenantId, u64>,
+    ) -> Result<(), IngestError> {
+        let tables: Vec<(String, u64)> = versions.iter().map(|(t, v)| (t.as_str().to_owned(), *v)).collect();
+        self.propose_step(shard, flushed_entry(window.sequence, &tables)).await?;
+        crash::point("flush-noted");
+        Ok(())
+    }
+
+    /// Puts the files of blocks into the bucket.
+    pub(crate) async fn upload(&self, built: &[FlushBlock], schema: &TableSchema) -> Result<(), IngestError> {
+        let mut files: Vec<(object_store::path::Path, Bytes)> = Vec::new();
+        for FlushBlock { tenant, files: block, .. } in built {
+            let dir = directory_for(&self.meta, schema, tenant).await.map_err(IngestError::Meta)?;
+            files.extend(block.iter().map(|(add, bytes)| (add.file.key(&dir), bytes.clone())));
+        }
+        let puts = files.into_iter().map(|(key, bytes)| async move {
+            self.bucket.put(&key, bytes).await?;
+            crash::point("flush-upload");
+            Ok::<(), IngestError>(())
+        });
+        stream::iter(puts).buffer_unordered(UPLOAD_CONCURRENCY).try_collect().await
+    }
+
+    /// Commits the blocks through meta and returns the new table versions.
+    async fn commit(
+        &self,
+        shard: &Shard,
+        window: ClosedWindow,
+        uploaded_ms: i64,
+        built: &[FlushBlock],
+        schema: TableSchema,
+    ) -> Result<BTreeMap<TenantId, u64>, IngestError> {
+        if built.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let app = flush_app_id(shard.epoch, shard.id);
+        let mut commit = Commit::new(app, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
+        for block in built {
+            let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
+            commit.table(block.tenant.clone(), &adds, &[]);
+        }
+        match self.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
+            MetaReply::Committed(committed) => Ok(committed.versions.into_iter().collect()),
+            MetaReply::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
+            MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
+                Err(IngestError::Commit { shard: shard.id, reason: "meta returned no table versions".into() })
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Starts of the open windows to be closed now.
+    fn windows_to_close(&self, due: impl Fn(i64) -> bool) -> Vec<i64> {
+        let windows = self.state.read().head.windows();
+        let open = windows.iter().filter(|w| w.state == WindowState::Open);
+        open.map(|w| w.start).filter(|start| due(*start)).collect()
+    }
+}

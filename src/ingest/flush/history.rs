@@ -1,0 +1,331 @@
+//! Writes samples that are too old for the heads directly to the tenant's table, as blocks.
+//!
+//! *Invariants:*
+//! - Samples are acknowledged once their blocks are in the bucket and meta has committed them.
+//! - Every shard has recorded the new version by then, so a reader that cannot reach meta waits for the version instead
+//!   of missing it.
+//! - If a history block and a flush have different values for a timestamp, the flush wins: it came first.
+//!
+//! *Not here:* deciding which samples are history (`backfill`), merging their blocks (`compact`).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use tokio::sync::{mpsc, oneshot};
+
+use super::blocks::{FlushBlock, files_of};
+use super::flusher::Flusher;
+use crate::block::{self, BlockWriter, SeriesInput, WriterOptions};
+use crate::config::LiveConfig;
+use crate::env::work;
+use crate::ingest::IngestError;
+use crate::ingest::shard::entry::flushed_entry;
+use crate::meta::upgrade::schema_for;
+use crate::meta::{Command, Commit, MetaReply, shard_group};
+use crate::model::time::{WINDOW_MS, window_start};
+use crate::model::{
+    Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, Histogram, HistogramRow, Labels, NodeId, SampleRow,
+    TenantId, TimeRange,
+};
+use crate::proto::v1::ProposeRequest;
+use crate::raft::{GroupId, RaftError};
+use crate::store::AddFile;
+use crate::store::catalog::actions::BlockTags;
+use crate::store::layout::history_app_id;
+
+const DAY_MS: i64 = 86_400_000;
+/// Possible block periods: the final period of compaction, or a shorter one if the tenant's retention requires it.
+const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
+/// Further requests fail with a retryable error.
+const QUEUE_CAPACITY: usize = 256;
+/// Commits per hour that need no pause. Each further one adds `PAUSE_STEP` to the pause, up to `MAX_PAUSE`. A commit
+/// costs every node work, and requests that arrive during a pause are batched.
+const UNTHROTTLED_COMMITS: usize = 300;
+const PAUSE_STEP: Duration = Duration::from_millis(5);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+const HOUR: Duration = Duration::from_secs(3600);
+/// How long a shard may take to record a version, including retries.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
+const NOTIFY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of one attempt, after which another node may be the leader.
+const NOTIFY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Samples waiting to be written to a block.
+struct PendingHistory {
+    tenant: TenantId,
+    /// Owned by the request, so that the memory is freed when it stops waiting.
+    samples: Weak<Batch>,
+    /// How much time a block may span.
+    period_ms: i64,
+    result_tx: oneshot::Sender<Result<(), IngestError>>,
+}
+
+/// Queues history for the task that writes it.
+pub struct HistoryWriter {
+    config: LiveConfig,
+    queue: mpsc::Sender<PendingHistory>,
+}
+
+impl HistoryWriter {
+    /// Starts the writer task, which uses the bucket and meta client of `flusher` and ends when this value is dropped.
+    pub fn start(flusher: Arc<Flusher>, node: NodeId, config: LiveConfig) -> Self {
+        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(waiting));
+        Self { config, queue }
+    }
+
+    /// Stores samples of one tenant. Returns when they are durable, or fails after `write.timeout`.
+    pub async fn write(&self, tenant: &TenantId, samples: Batch) -> Result<(), IngestError> {
+        let ((result_tx, result), samples) = (oneshot::channel(), Arc::new(samples));
+        let full = || IngestError::History(format!("history queue is full ({QUEUE_CAPACITY} requests)"));
+        let longest_ms = self.config.limits_of(tenant).longest_block_ms();
+        let period_ms = PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS);
+        let waiting =
+            PendingHistory { tenant: tenant.clone(), samples: Arc::downgrade(&samples), period_ms, result_tx };
+        self.queue.try_send(waiting).map_err(|_| full())?;
+        let timeout = self.config.write.timeout;
+        match tokio::time::timeout(timeout, result).await {
+            Ok(result) => result.map_err(|_| IngestError::Stopping)?,
+            Err(_) => Err(IngestError::History(format!("history was not stored within {timeout:?}"))),
+        }
+    }
+}
+
+struct HistoryTask {
+    flusher: Arc<Flusher>,
+    node: NodeId,
+    /// Times of the commits in the last hour.
+    commits: VecDeque<Duration>,
+}
+
+impl HistoryTask {
+    async fn run(mut self, mut waiting: mpsc::Receiver<PendingHistory>) {
+        while let Some(first) = waiting.recv().await {
+            tokio::time::sleep(self.pause()).await;
+            let mut tenants: BTreeMap<TenantId, Vec<(Arc<Batch>, PendingHistory)>> = BTreeMap::new();
+            let more = std::iter::from_fn(|| waiting.try_recv().ok());
+            for one in std::iter::once(first).chain(more) {
+                // Skip requests that have timed out: their senders retry.
+                if let Some(samples) = one.samples.upgrade() {
+                    tenants.entry(one.tenant.clone()).or_default().push((samples, one));
+                }
+            }
+            for (tenant, requests) in tenants {
+                let (batches, waiting): (Vec<_>, Vec<PendingHistory>) = requests.into_iter().unzip();
+                let period_ms = waiting.iter().map(|one| one.period_ms).min().unwrap_or(WINDOW_MS);
+                let stored = self.store(tenant, batches, period_ms).await;
+                for one in waiting {
+                    let _ = one.result_tx.send(stored.clone());
+                }
+            }
+        }
+    }
+
+    /// How long to wait before the next commit.
+    fn pause(&mut self) -> Duration {
+        let now = self.flusher.clock.monotonic();
+        while self.commits.front().is_some_and(|at| now.saturating_sub(*at) > HOUR) {
+            self.commits.pop_front();
+        }
+        let more = self.commits.len().saturating_sub(UNTHROTTLED_COMMITS) as u32;
+        (PAUSE_STEP * more).min(MAX_PAUSE)
+    }
+
+    async fn store(&mut self, tenant: TenantId, batches: Vec<Arc<Batch>>, period_ms: i64) -> Result<(), IngestError> {
+        let flusher = &self.flusher;
+        flusher.meta.barrier().await?;
+        let state = flusher.views.current();
+        let app = history_app_id(self.node);
+        let sequence = state.applications.get(&app).map_or(1, |last| last + 1);
+        let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
+        let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms };
+        let built = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
+        let schema = schema_for(&flusher.views.current(), &flusher.schema);
+        let bucket_error = |e: IngestError| IngestError::History(format!("history waits for the bucket: {e}"));
+        flusher.upload(&built, &schema).await.map_err(bucket_error)?;
+        let Some(tenant) = built.first().map(|block| block.tenant.clone()) else { return Ok(()) };
+        let mut commit = Commit::new(app, sequence, flusher.clock.now_ms(), written_ms, schema);
+        let adds: Vec<AddFile> = built.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
+        commit.table(tenant.clone(), &adds, &[]);
+        let versions = match flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
+            MetaReply::Committed(committed) => committed.versions,
+            MetaReply::Refused(refusal) => return Err(IngestError::History(refusal.to_string())),
+            _ => return Err(IngestError::History("meta returned no table versions".into())),
+        };
+        self.commits.push_back(self.flusher.clock.monotonic());
+        let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
+        let samples: u64 = built.iter().map(|block| block.samples).sum();
+        tracing::info!(%tenant, samples, blocks = built.len(), "history stored");
+        self.notify_shards(&versions).await
+    }
+
+    /// Records the new table version in every shard, as the minimum version that its readers must use.
+    async fn notify_shards(&self, versions: &[(String, u64)]) -> Result<(), IngestError> {
+        let (state, entry) = (self.flusher.views.current(), flushed_entry(0, versions));
+        let groups = state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
+        let live = groups.filter(|group| !state.emptied.contains(group));
+        try_join_all(live.map(|group| self.notify_shard(group, entry.clone()))).await.map(drop)
+    }
+
+    async fn notify_shard(&self, group: GroupId, entry: Bytes) -> Result<(), IngestError> {
+        let notified = async {
+            loop {
+                if self.try_notify_shard(group, &entry).await {
+                    return;
+                }
+                tokio::time::sleep(NOTIFY_RETRY_INTERVAL).await;
+            }
+        };
+        let unavailable = || RaftError::Unavailable { group, reason: "timed out recording new history".into() };
+        tokio::time::timeout(NOTIFY_TIMEOUT, notified).await.map_err(|_| unavailable().into())
+    }
+
+    /// Proposes the entry on each possible leader of the shard in turn. Returns whether one accepted it.
+    async fn try_notify_shard(&self, group: GroupId, entry: &Bytes) -> bool {
+        let mut candidates: Vec<NodeId> = Vec::new();
+        if let Some(here) = self.flusher.shards.get(group) {
+            match here.group.propose(entry.clone()).await {
+                Ok(_) => return true,
+                Err(RaftError::NotLeader { leader, .. }) => candidates.extend(leader.map(|(_, peer)| peer.node)),
+                Err(_) => {}
+            }
+        }
+        let state = self.flusher.views.current();
+        let placed = state.groups.get(&group).map(|placement| placement.voting_nodes()).unwrap_or_default();
+        candidates.extend(placed.into_iter().filter(|node| *node != self.node));
+        let mut tried = BTreeSet::new();
+        for node in candidates.into_iter().filter(|node| tried.insert(*node)) {
+            let Ok(mut client) = self.flusher.meta.peers.client(node) else { continue };
+            let proposed = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
+            let result = tokio::time::timeout(NOTIFY_ATTEMPT_TIMEOUT, proposed).await;
+            if result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.into_inner().failure.is_none())) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// The parts of a block's name and tags.
+#[derive(Debug, Clone, Copy)]
+struct HistoryBlockSpec {
+    node: NodeId,
+    epoch: Epoch,
+    sequence: u64,
+    /// Time of writing, which decides conflicts: the earlier history block wins, and any flush wins over both.
+    written_ms: i64,
+    /// How much time a block spans.
+    period_ms: i64,
+}
+
+/// Samples of one series in one period, in arrival order.
+#[derive(Default)]
+struct HistorySeries<'a> {
+    hash: u64,
+    floats: Vec<&'a SampleRow>,
+    histograms: Vec<&'a HistogramRow>,
+    exemplars: Vec<Exemplar>,
+}
+
+/// Samples by period and label set.
+type Periods<'a> = BTreeMap<i64, HashMap<&'a str, HistorySeries<'a>>>;
+
+/// The blocks of a tenant's samples, one for each period.
+async fn build(
+    tenant: TenantId,
+    batches: Vec<Arc<Batch>>,
+    spec: HistoryBlockSpec,
+) -> Result<Vec<FlushBlock>, IngestError> {
+    let mut periods = Periods::new();
+    for batch in &batches {
+        for row in &batch.series {
+            let labels = batch.labels_of(row);
+            for float in batch.samples_of(row) {
+                series_at(&mut periods, float.t.div_euclid(spec.period_ms), labels, row.hash).floats.push(float);
+            }
+            for histogram in batch.histograms_of(row) {
+                series_at(&mut periods, histogram.t.div_euclid(spec.period_ms), labels, row.hash)
+                    .histograms
+                    .push(histogram);
+            }
+            for ExemplarRow { t, v, labels: own } in batch.exemplars_of(row) {
+                let exemplar = Exemplar { labels: own.clone(), value: *v, t: *t };
+                series_at(&mut periods, t.div_euclid(spec.period_ms), labels, row.hash).exemplars.push(exemplar);
+            }
+        }
+    }
+    periods.into_values().map(|series| write(&tenant, series, spec)).collect()
+}
+
+fn series_at<'a, 'b>(
+    periods: &'b mut Periods<'a>,
+    period: i64,
+    labels: &'a str,
+    hash: u64,
+) -> &'b mut HistorySeries<'a> {
+    let series = periods.entry(period).or_default().entry(labels).or_default();
+    series.hash = hash;
+    series
+}
+
+impl HistorySeries<'_> {
+    /// Returns the samples sorted by time. The first sample wins for a repeated timestamp.
+    fn columns(&self) -> Columns {
+        let floats = self.floats.iter().map(|float| (float.t, float.start, Err(float.v)));
+        let histograms = self.histograms.iter().map(|one| (one.t, one.start, Ok(Arc::clone(&one.h))));
+        let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();
+        all.sort_by_key(|(t, ..)| *t);
+        all.dedup_by_key(|(t, ..)| *t);
+        let mut columns = Columns::default();
+        for (t, start, value) in all {
+            match value {
+                Ok(histogram) => columns.push_histogram(t, histogram),
+                Err(float) => columns.push_float(t, float),
+            }
+            columns.set_last_start(start);
+        }
+        columns
+    }
+}
+
+/// Builds the block of one period.
+fn write(
+    tenant: &TenantId,
+    period: HashMap<&str, HistorySeries<'_>>,
+    spec: HistoryBlockSpec,
+) -> Result<FlushBlock, IngestError> {
+    // An exemplar without samples does not create a series.
+    let with_samples = period.into_iter().filter(|(_, one)| !one.floats.is_empty() || !one.histograms.is_empty());
+    let series = with_samples.filter_map(|(labels, mut samples)| {
+        samples.exemplars.sort_by_key(|exemplar| exemplar.t);
+        // The decoder guarantees canonical labels.
+        Some((Labels::from_canonical(labels)?, samples.hash, samples.columns(), samples.exemplars))
+    });
+    let series: Vec<(Labels, u64, Columns, Vec<Exemplar>)> = series.collect();
+    let mut ordered: Vec<_> = series.iter().map(|one| (block::order::Key::new(&one.0), one)).collect();
+    ordered.sort_by(|a, b| a.0.cmp(&b.0));
+    let times = || series.iter().flat_map(|(_, _, samples, _)| &samples.timestamps);
+    let (first, last) = (times().min().copied().unwrap_or(0), times().max().copied().unwrap_or(0));
+    let start = window_start(first);
+    let name = BlockName::of_history(spec.node, spec.sequence, start);
+    let options = WriterOptions::flush(name).spanning(last - start + 1).for_tenant(tenant);
+    let mut writer = BlockWriter::new(options)?;
+    for (_, (labels, hash, samples, exemplars)) in &ordered {
+        writer.push(SeriesInput { labels, hash: *hash, samples, exemplars })?;
+    }
+    let block = writer.finish()?;
+    let tags = BlockTags {
+        range: TimeRange::new(block.min_ts, block.max_ts),
+        shard: None,
+        epoch: Some(spec.epoch),
+        window_start: start,
+        generation: 0,
+        sequence: spec.written_ms.max(0).unsigned_abs(),
+        samples: block.samples,
+    };
+    let samples = block.samples;
+    Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms), samples })
+}

@@ -1,0 +1,136 @@
+//! Estimates how much memory closing windows early would free on a node under memory pressure.
+//!
+//! *Invariants:* series that are being written do not count as freeable, because their next sample recreates them. At
+//! least one of any two consecutive early flushes frees the estimated amount.
+//!
+//! *Not here:* closing and flushing, and how often that happens (`flush::flusher`).
+
+use std::collections::BTreeSet;
+
+use crate::head::{Head, WindowInfo, WindowState};
+
+/// Memory of the heads of a node.
+#[derive(Debug, Default)]
+pub(crate) struct HeadMemory {
+    pub(crate) used: u64,
+    /// Bytes that a flush of all open windows would free: their samples, and series that are not being written.
+    freeable: u64,
+    /// Bytes of samples in open windows.
+    samples: u64,
+}
+
+impl HeadMemory {
+    /// Adds a head to the totals and returns its open windows.
+    pub(crate) fn add(&mut self, head: &Head) -> Vec<WindowInfo> {
+        let mut open = head.windows();
+        open.retain(|window| window.state == WindowState::Open);
+        let (stats, samples) = (head.stats(), open.iter().map(|window| window.bytes).sum::<u64>());
+        let (used, series) = (stats.bytes as u64, stats.series as u64);
+        // Tables shrink in steps, so count only three quarters of a series' memory.
+        let each = used.saturating_sub(samples) / series.max(1) / 4 * 3;
+        self.used += used;
+        self.samples += samples;
+        self.freeable += samples + each * series.saturating_sub(head.written_series());
+        open
+    }
+
+    /// Bytes to free to bring the heads well below `pressure`, which is three quarters of their limit. Returns `None`
+    /// if less than an eighth of the limit can be freed.
+    pub(crate) fn bytes_to_free(&self, pressure: u64) -> Option<u64> {
+        let eighth = pressure / 6;
+        let target_bytes = self.used.saturating_sub(eighth * 5);
+        (self.freeable >= eighth).then(|| target_bytes.min(self.freeable))
+    }
+
+    /// Bytes of samples to flush in order to free `freed` bytes in total, since series are freed with their samples.
+    pub(crate) fn sample_bytes_for(&self, freed: u64) -> u64 {
+        freed / (self.freeable / self.samples.max(1)).max(1)
+    }
+}
+
+/// Picks the largest windows until they add up to `target_bytes`.
+pub(crate) fn largest<Window: Ord>(mut windows: Vec<(u64, Window)>, target_bytes: u64) -> BTreeSet<Window> {
+    windows.sort_unstable_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
+    let mut sum = 0;
+    let more = windows.into_iter().take_while(|(bytes, _)| {
+        let is_needed = sum < target_bytes;
+        sum += bytes;
+        is_needed
+    });
+    more.map(|(_, window)| window).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{Rng, SeededRng};
+    use crate::head::HeadOptions;
+    use crate::model::labels::series_hash;
+    use crate::model::{Labels, TenantId};
+
+    /// Writes one minute of samples for `stay` stable series and `replaced` series that churn every `every` minutes.
+    fn write(head: &mut Head, minute: u64, stay: u64, replaced: u64, every: u64) {
+        let tenant = TenantId::anonymous();
+        let others = (0..replaced).map(|n| format!("pod-{n}-{}", (minute + n) / every));
+        for name in (0..stay).map(|n| format!("node-{n}")).chain(others) {
+            let labels = Labels::from_pairs([("__name__", "m"), ("instance", name.as_str())]);
+            let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+            for second in (0..60).step_by(15) {
+                let t = (minute * 60 + second) as i64 * 1000;
+                head.append_float(id, t, (t % 977) as f64 * 0.37, 0, i64::MAX);
+            }
+        }
+        head.count_active(|_| 20);
+    }
+
+    #[test]
+    fn series_that_got_one_sample_free_their_memory_two_minutes_later() {
+        let mut head = Head::new(HeadOptions::default(), 0);
+        let tenant = TenantId::anonymous();
+        for n in 0..2000 {
+            let labels = Labels::from_pairs([("__name__", "m"), ("i", n.to_string().as_str())]);
+            let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+            head.append_float(id, 1000, 0.5, 0, i64::MAX);
+        }
+        let mut bytes_to_free = || {
+            head.count_active(|_| 20);
+            let mut memory = HeadMemory::default();
+            memory.add(&head);
+            memory.bytes_to_free(memory.used / 4 * 3).is_some()
+        };
+        assert_eq!([bytes_to_free(), bytes_to_free(), bytes_to_free()], [false, true, true]);
+    }
+
+    #[test]
+    fn early_flushes_free_the_estimated_memory() {
+        let (mut flushes, mut unrelieved) = (0, 0);
+        for seed in 0..6 {
+            let rng = SeededRng::new(seed);
+            let (stay, replaced, every) = (rng.below(400), rng.below(400), 2 + rng.below(40));
+            let (pressure, mut head, mut in_vain) = (300_000, Head::new(HeadOptions::default(), 0), 0);
+            for minute in 0..120 {
+                write(&mut head, minute, stay, replaced, every);
+                let mut memory = HeadMemory::default();
+                let open = memory.add(&head);
+                if memory.used <= pressure {
+                    continue;
+                }
+                let Some(promised) = memory.bytes_to_free(pressure) else {
+                    unrelieved += 1;
+                    continue;
+                };
+                let windows = open.iter().map(|window| (window.bytes, window.start)).collect();
+                for start in largest(windows, memory.sample_bytes_for(promised)) {
+                    let generation = head.close(start).unwrap();
+                    assert!(head.mark_flushed(start, generation));
+                }
+                let freed = memory.used.saturating_sub(head.bytes() as u64);
+                // Tables this small have a fixed overhead that belongs to no series.
+                in_vain = if freed < promised / 4 * 3 { in_vain + 1 } else { 0 };
+                flushes += 1;
+                assert!(in_vain < 2, "seed {seed}, minute {minute}: {freed} bytes of {promised}, twice in a row");
+            }
+        }
+        assert!(flushes > 5 && unrelieved > 5, "{flushes} flushes, {unrelieved} times none would have helped");
+    }
+}

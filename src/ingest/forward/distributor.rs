@@ -1,0 +1,460 @@
+//! Distributes a request to its shards and merges their outcomes.
+//!
+//! *Terms:* a *part* is a request's rows for one shard ([`ShardRows`]).
+//!
+//! *Flow:*
+//! 1. Split the batch by series hash, using the oldest live epoch.
+//! 2. Deliver the parts to their leaders in parallel, retrying until the deadline.
+//! 3. Split the parts of sealed shards again, using the next epoch.
+//!
+//! *Invariants:*
+//! - Every row goes to exactly one shard: the owner of its hash in the first epoch in which that owner is not sealed. A
+//!   reader of an unsealed shard therefore misses no sample of its series, even if it has not seen a later epoch.
+//! - A request is acknowledged only after all its shards have acknowledged it.
+//! - A part is resent in full until an attempt returns an outcome. Only that attempt is counted, and rows stored by
+//!   earlier attempts are not duplicated.
+//!
+//! *Not here:* decoding and limits (`ingest::decode`, `ingest::limits::admit`), appending to a shard (`ingest::shard::ingester`),
+//! choosing a node (`ingest::forward::route`).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use parking_lot::{Mutex, RwLock};
+
+use super::attempt::AttemptResult;
+use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
+use super::rows::{PackedRows, pack};
+use crate::env::{Clock, Rng};
+use crate::ingest::IngestError;
+use crate::ingest::metrics::{Metrics, RetryReason};
+use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::shard::ingester::{IngestRequest, Shard};
+use crate::ingest::shard::registry::Shards;
+use crate::ingest::shard::reply::read_append_reply;
+use crate::meta::{ShardMap, Views, shard_group};
+use crate::model::labels::series_hash;
+use crate::model::{NodeId, ShardId};
+use crate::peers::{PeerError, PeerProbes, Peers};
+use crate::proto::v1::{AppendReply, AppendRequest};
+use crate::raft::GroupId;
+
+/// Part lists kept for reuse.
+const MAX_SPARE_LISTS: usize = 32;
+/// One attempt may take the request's timeout divided by this.
+const ATTEMPT_TIMEOUT_DIVISOR: u32 = 3;
+/// An attempt is abandoned if its node has not responded to probes for this long: a hung machine returns no error.
+const UNREACHABLE_AFTER: Duration = Duration::from_millis(750);
+/// How often a pending attempt checks that its node is still reachable and still the leader.
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait before checking again for the next epoch's shard map.
+const SHARD_MAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Sends rows to a node.
+pub type SendRows =
+    Arc<dyn Fn(NodeId, AppendRequest) -> BoxFuture<'static, Result<AppendReply, PeerError>> + Send + Sync>;
+
+/// Sends rows over the peer connections. `timeout` is the timeout of the entire request.
+pub fn peer_row_sender(peers: Peers, timeout: Duration) -> SendRows {
+    Arc::new(move |node, request| {
+        let peers = peers.clone();
+        Box::pin(async move { peers.append(node, request, timeout / ATTEMPT_TIMEOUT_DIVISOR).await })
+    })
+}
+
+/// The distributor's dependencies.
+pub struct DistributorContext {
+    pub me: NodeId,
+    /// Provides the shard map and placements.
+    pub views: Views,
+    /// The replicas of this node.
+    pub shards: Shards,
+    pub send: SendRows,
+    /// Probe results of the other nodes.
+    pub probes: PeerProbes,
+    /// Time limit for delivering a request to its shard leaders, including retries.
+    pub timeout: Duration,
+    pub clock: Arc<dyn Clock>,
+    /// Provides jitter for the backoff.
+    pub rng: Arc<dyn Rng>,
+    pub metrics: Metrics,
+}
+
+impl DistributorContext {
+    /// This node's share of a cluster-wide series limit, in proportion to the shards it has replicas of.
+    pub fn share_of(&self, limit: u64) -> u64 {
+        let map = self.views.current().shard_map;
+        let here = self.shards.all().iter().filter(|shard| shard.epoch == map.epoch).count() as u64;
+        let shards = u64::from(map.shards);
+        if (1..shards).contains(&here) { limit.saturating_mul(here).div_ceil(shards) } else { limit }
+    }
+}
+
+/// Indexes of the batch rows that belong to one shard.
+#[derive(Default)]
+struct ShardRows {
+    rows: Vec<u32>,
+    metadata: Vec<u32>,
+}
+
+impl ShardRows {
+    fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.metadata.is_empty()
+    }
+}
+
+/// Progress of forwarding a part to a remote leader.
+#[derive(Default)]
+struct ForwardProgress {
+    /// Whether sending the known series by id was attempted.
+    tried_known: bool,
+    /// The outcome of the rows sent by id, if the leader accepted them.
+    stored: WriteOutcome,
+    /// The rows that still have to be sent with labels.
+    rest: Option<ShardRows>,
+    /// The encoding of those rows, cached for retries.
+    packed: Option<PackedRows>,
+}
+
+/// The result of delivering a part, after all retries.
+enum DeliveryResult {
+    Stored(WriteOutcome),
+    /// The shard is sealed; the rows belong to the next epoch.
+    Moved,
+}
+
+/// Sends rows to their shards.
+pub struct Distributor {
+    pub context: DistributorContext,
+    hints: LeaderHints,
+    /// Shards known to be sealed, in epochs that are not retired yet.
+    sealed: RwLock<HashSet<GroupId>>,
+    /// Emptied part lists of finished requests, so that splitting does not allocate.
+    spare: Mutex<Vec<Vec<ShardRows>>>,
+}
+
+impl Distributor {
+    pub fn new(context: DistributorContext) -> Self {
+        Self { context, hints: LeaderHints::default(), sealed: RwLock::default(), spare: Mutex::new(Vec::new()) }
+    }
+
+    /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
+    pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
+        let deadline = self.context.clock.monotonic() + self.context.timeout;
+        let mut outcome = WriteOutcome::default();
+        let mut map = self.context.views.current().epochs.first().copied().ok_or(IngestError::NoShards)?;
+        let mut parts = self.split(request, map)?;
+        loop {
+            let busy = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
+            let deliver = |(n, part)| self.deliver(request, map, ShardId(n as u32), part, deadline);
+            let delivered = join_all(busy.clone().map(deliver)).await;
+            let (mut moved, mut failure) = (ShardRows::default(), None);
+            for ((_, part), delivered) in busy.zip(delivered) {
+                match delivered {
+                    Ok(DeliveryResult::Stored(stored)) => outcome.merge(&stored),
+                    Ok(DeliveryResult::Moved) => {
+                        moved.rows.extend_from_slice(&part.rows);
+                        moved.metadata.extend_from_slice(&part.metadata);
+                    }
+                    Err(e) => failure = failure.or(Some(e)),
+                }
+            }
+            self.put_back(parts);
+            if let Some(e) = failure {
+                return Err(e);
+            }
+            if moved.is_empty() {
+                return Ok(outcome);
+            }
+            let next = self.context.views.current().epochs.iter().find(|next| next.epoch > map.epoch).copied();
+            match next {
+                Some(next) => map = next,
+                // This node has not seen the next epoch yet. The deadline limits the wait.
+                None => tokio::time::sleep(SHARD_MAP_POLL_INTERVAL).await,
+            }
+            parts = self.split_part(request, map, &moved);
+        }
+    }
+
+    /// Delivers a part to the shard's current leader, following leader changes.
+    async fn deliver(
+        &self,
+        request: IngestRequest<'_>,
+        map: ShardMap,
+        shard: ShardId,
+        part: &ShardRows,
+        deadline: Duration,
+    ) -> Result<DeliveryResult, IngestError> {
+        let group = shard_group(map.epoch, shard);
+        let (mut attempts, mut progress) = (DeliveryAttempts::default(), ForwardProgress::default());
+        loop {
+            let part = progress.rest.as_ref().unwrap_or(part);
+            let remaining = deadline.saturating_sub(self.context.clock.monotonic());
+            if remaining.is_zero() {
+                return Err(self.timeout_error(shard, attempts));
+            }
+            if self.has_moved(map, group) {
+                return Ok(DeliveryResult::Moved);
+            }
+            let local = self.context.shards.get(group);
+            let known = self.known(group, local.as_deref(), attempts.failures > 0);
+            let (node, result) = match attempts.next(&known, &*self.context.rng) {
+                RouteStep::Local => {
+                    let Some(local) = local else { continue };
+                    (known.me, append_local(&local, request, part, remaining).await)
+                }
+                RouteStep::Send(node) => {
+                    if !std::mem::replace(&mut progress.tried_known, true)
+                        && let Some(local) = &local
+                        // Boxed, as below, to keep the future of every append small.
+                        && let Some((taken, rest)) =
+                            Box::pin(self.send_known(request, map, node, local, part, remaining)).await
+                    {
+                        (progress.stored, progress.rest) = (taken, Some(rest));
+                        continue;
+                    }
+                    if part.is_empty() {
+                        return Ok(DeliveryResult::Stored(progress.stored));
+                    }
+                    let packed = match &progress.packed {
+                        Some(packed) => packed,
+                        None => progress.packed.insert(pack(request, group, &part.rows, &part.metadata)?),
+                    };
+                    let result = Box::pin(self.send(node, map, shard, packed, remaining)).await;
+                    self.update_hint(group, node, &result, part.rows.len());
+                    (node, result)
+                }
+                RouteStep::Pause(pause) => {
+                    tokio::time::sleep(pause.min(remaining)).await;
+                    continue;
+                }
+            };
+            match result {
+                AttemptResult::Stored(outcome) => {
+                    progress.stored.merge(&outcome);
+                    return Ok(DeliveryResult::Stored(progress.stored));
+                }
+                // The entire part is resent. Rows accepted earlier become duplicates and are counted once.
+                AttemptResult::StaleEpoch => {
+                    self.mark_sealed(group);
+                    return Ok(DeliveryResult::Moved);
+                }
+                AttemptResult::Failed(e) => return Err(e),
+                AttemptResult::Retry { retry_reason: setback, leader, message } => {
+                    self.context.metrics.record_retry(setback);
+                    attempts.record_failure(node, leader, message);
+                }
+            }
+        }
+    }
+
+    /// Whether a shard is known to be sealed or its epoch retired.
+    fn has_moved(&self, map: ShardMap, group: GroupId) -> bool {
+        self.sealed.read().contains(&group) || !self.context.views.current().epochs.contains(&map)
+    }
+
+    fn mark_sealed(&self, group: GroupId) {
+        self.context.metrics.record_retry(RetryReason::StaleEpoch);
+        let state = self.context.views.current();
+        let exists = |group: &GroupId| state.groups.contains_key(group);
+        self.hints.retain(exists);
+        let mut sealed = self.sealed.write();
+        sealed.retain(exists);
+        sealed.insert(group);
+    }
+
+    /// Collects the nodes that may lead a shard. A local leader skips the lookups unless an attempt has failed: a
+    /// leader that cannot write may have been replaced without being able to record it.
+    pub(crate) fn known(&self, group: GroupId, local: Option<&Shard>, has_failed: bool) -> LeaderCandidates {
+        let me = self.context.me;
+        let leads_here = local.is_some_and(|shard| shard.group.is_leader());
+        if leads_here && !has_failed {
+            return LeaderCandidates { me, leads_here, ..LeaderCandidates::default() };
+        }
+        let followed = local.and_then(|shard| shard.group.leader()).map(|(_, node)| node);
+        let state = self.context.views.current();
+        let placed = state.groups.get(&group).map(|placement| placement.replicas.values().copied().collect::<Vec<_>>());
+        let mut placed = placed.unwrap_or_default();
+        if let [only] = placed[..] {
+            // The only replica may still be moving to that node.
+            placed.extend(state.nodes.keys().filter(|node| **node != only));
+        }
+        LeaderCandidates { me, leads_here, followed, hint: self.hints.get(group), placed }
+    }
+
+    /// Sends the rows of series in the local replica by id, which saves the leader parsing and looking up labels.
+    /// Returns their outcome and the rows that must be sent with labels, or `None` if the leader did not accept them.
+    async fn send_known(
+        &self,
+        request: IngestRequest<'_>,
+        map: ShardMap,
+        node: NodeId,
+        local: &Shard,
+        part: &ShardRows,
+        remaining: Duration,
+    ) -> Option<(WriteOutcome, ShardRows)> {
+        // With `in_order_ms`, the leader checks the order within each series, which needs the labels.
+        let known = request.in_order_ms.is_none().then(|| local.known_rows(request, &part.rows))??;
+        let append = AppendRequest {
+            group: local.group.id().0,
+            shards: map.shards,
+            section: known.section.clone(),
+            ..AppendRequest::default()
+        };
+        self.context.metrics.forwarded_bytes.inc_by(append.section.len() as u64);
+        let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
+        let replied =
+            self.await_response(node, local.group.id(), timeout, (self.context.send)(node, append)).await?.ok()?;
+        if replied.failure.is_some() {
+            return None;
+        }
+        let reply = read_append_reply(&replied.section_reply, 1).ok()?.pop()?;
+        let mut outcome = WriteOutcome::default();
+        self.hints.set(local.group.id(), node);
+        let rows = known.tally_reply(request, &reply, &mut outcome);
+        self.context.metrics.forwarded_rows.inc_by((part.rows.len() - rows.len()) as u64);
+        Some((outcome, ShardRows { rows, metadata: part.metadata.clone() }))
+    }
+
+    async fn send(
+        &self,
+        node: NodeId,
+        map: ShardMap,
+        shard: ShardId,
+        packed: &PackedRows,
+        remaining: Duration,
+    ) -> AttemptResult {
+        let request = AppendRequest {
+            group: shard_group(map.epoch, shard).0,
+            shards: map.shards,
+            rows: packed.bytes.clone(),
+            uncompressed_bytes: packed.uncompressed,
+            ..AppendRequest::default()
+        };
+        self.context.metrics.forwarded_bytes.inc_by(packed.bytes.len() as u64);
+        let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
+        let sent_at = self.context.clock.monotonic();
+        let group = shard_group(map.epoch, shard);
+        match self.await_response(node, group, timeout, (self.context.send)(node, request)).await {
+            Some(replied) => AttemptResult::from_remote(shard, node, replied),
+            None => timed_out(self.context.clock.monotonic().saturating_sub(sent_at)),
+        }
+    }
+
+    /// Waits for a node's response. Returns `None` on timeout, if the node becomes unreachable, or if the local replica
+    /// starts following another leader.
+    async fn await_response<T>(
+        &self,
+        node: NodeId,
+        group: GroupId,
+        timeout: Duration,
+        result: impl Future<Output = T>,
+    ) -> Option<T> {
+        let followed = || self.context.shards.get(group).and_then(|local| Some(local.group.leader()?.1));
+        let (before, began) = (followed(), self.context.clock.monotonic());
+        let gone = async {
+            loop {
+                tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
+                let now = self.context.clock.monotonic();
+                let is_replaced = followed().is_some_and(|leader| leader != node && Some(leader) != before);
+                let was_probed = self.context.probes.of(node).is_some();
+                let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, UNREACHABLE_AFTER);
+                if is_replaced || is_unreachable || now.saturating_sub(began) >= timeout {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = result => Some(result),
+            () = gone => None,
+        }
+    }
+
+    /// Updates the leader hint and the metrics from a remote attempt.
+    fn update_hint(&self, group: GroupId, node: NodeId, result: &AttemptResult, rows: usize) {
+        match result {
+            AttemptResult::Stored(_) => {
+                self.context.metrics.forwarded_rows.inc_by(rows as u64);
+                self.hints.set(group, node);
+            }
+            AttemptResult::Retry { leader: Some(leader), .. } => self.hints.set(group, *leader),
+            AttemptResult::Retry { leader: None, .. } => self.hints.forget(group, node),
+            AttemptResult::StaleEpoch | AttemptResult::Failed(_) => {}
+        }
+    }
+
+    fn timeout_error(&self, shard: ShardId, attempts: DeliveryAttempts) -> IngestError {
+        let state = self.context.views.current();
+        let describe = |(node, message)| format!("{}: {message}", state.name_of(node));
+        let last = attempts.last.map_or_else(|| "no known leader".into(), describe);
+        IngestError::AppendTimeout { shard, waited: self.context.timeout, attempts: attempts.failures, last }
+    }
+
+    fn parts(&self, map: ShardMap) -> Vec<ShardRows> {
+        let mut parts = self.spare.lock().pop().unwrap_or_default();
+        parts.resize_with(map.shards as usize, ShardRows::default);
+        parts
+    }
+
+    fn split(&self, request: IngestRequest<'_>, map: ShardMap) -> Result<Vec<ShardRows>, IngestError> {
+        if map.shards == 0 {
+            return Err(IngestError::NoShards);
+        }
+        let mut parts = self.parts(map);
+        for (i, row) in request.batch.series.iter().enumerate() {
+            parts[map.shard_of(row.hash).0 as usize].rows.push(i as u32);
+        }
+        for (i, row) in request.batch.metadata.iter().enumerate() {
+            let shard = map.shard_of(series_hash(request.tenant.as_str(), &row.metric));
+            parts[shard.0 as usize].metadata.push(i as u32);
+        }
+        Ok(parts)
+    }
+
+    /// Like [`Self::split`], for a subset of the rows.
+    fn split_part(&self, request: IngestRequest<'_>, map: ShardMap, subset: &ShardRows) -> Vec<ShardRows> {
+        let mut parts = self.parts(map);
+        for i in &subset.rows {
+            parts[map.shard_of(request.batch.series[*i as usize].hash).0 as usize].rows.push(*i);
+        }
+        for i in &subset.metadata {
+            let metric = &request.batch.metadata[*i as usize].metric;
+            let shard = map.shard_of(series_hash(request.tenant.as_str(), metric));
+            parts[shard.0 as usize].metadata.push(*i);
+        }
+        parts
+    }
+
+    fn put_back(&self, mut parts: Vec<ShardRows>) {
+        parts.iter_mut().for_each(|part| {
+            part.rows.clear();
+            part.metadata.clear();
+        });
+        let mut spare = self.spare.lock();
+        if spare.len() < MAX_SPARE_LISTS {
+            spare.push(parts);
+        }
+    }
+}
+
+/// Appends a part to the local replica within the remaining time.
+async fn append_local(
+    local: &Shard,
+    request: IngestRequest<'_>,
+    part: &ShardRows,
+    remaining: Duration,
+) -> AttemptResult {
+    let append = local.append(request, &part.rows, &part.metadata);
+    tokio::time::timeout(remaining, append).await.map_or_else(|_| timed_out(remaining), AttemptResult::from_local)
+}
+
+fn timed_out(after: Duration) -> AttemptResult {
+    let message = format!("no response within {:.1} s", after.as_secs_f64());
+    AttemptResult::Retry { retry_reason: RetryReason::NoAnswer, leader: None, message }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! Receives rows that another node forwards to a shard led here.
+//!
+//! *Invariants:* forwarded rows pass the same gate as client requests, before they are decompressed. They are never
+//! forwarded again: if the shard is not led here, the failure names its leader. Rows of another shard are rejected.
+//!
+//! *Not here:* the sending side (`ingest::forward::distributor`), the encoding (`ingest::forward::rows`).
+
+use std::sync::Arc;
+
+use super::attempt::{failure, response, rpc_failure};
+use super::rows::{ForwardedRows, uncompressed_len, unpack};
+use crate::ingest::codec::Malformed;
+use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::shard::entry::validate_forwarded;
+use crate::ingest::shard::ingester::{IngestRequest, Shard};
+use crate::ingest::shard::reply::append_reply;
+use crate::ingest::{Ingest, IngestError};
+use crate::meta::{ShardMap, shard_of_group};
+use crate::model::TenantId;
+use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::{AppendReply, AppendRequest, Failure};
+use crate::raft::{GroupId, Peer, RaftError};
+
+impl Ingest {
+    /// Appends the rows of one shard that another node sends.
+    pub async fn append_rows(&self, request: AppendRequest) -> AppendReply {
+        let result = match request.rows.is_empty() {
+            true => self.receive_section(&request).await,
+            false => self.receive_rows(request).await.map(|outcome| response(&outcome)),
+        };
+        match result {
+            Ok(reply) => reply,
+            Err(failure) => AppendReply { failure: Some(failure), ..AppendReply::default() },
+        }
+    }
+
+    /// Appends rows that the sender has already resolved to series ids.
+    async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
+        let (shard, _) = self.led_here(request)?;
+        let _permit = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
+        // A malformed section must not enter the log, where it would stop every replica.
+        validate_forwarded(&request.section).map_err(malformed)?;
+        let section_reply = shard.append_section(request.section.to_vec()).await.map_err(|e| failure(&e))?;
+        Ok(AppendReply { section_reply: append_reply(&[section_reply]), ..AppendReply::default() })
+    }
+
+    async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
+        let (shard, map) = self.led_here(&request)?;
+        if !request.section.is_empty() {
+            return Err(rpc_failure(Wire::Invalid, "the request contains both rows and a section".into()));
+        }
+        let mut permit = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
+        let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
+        permit.grow(uncompressed).map_err(|e| failure(&e))?;
+        let bytes = unpack(request.rows, request.uncompressed_bytes).map_err(malformed)?;
+        let rows = ForwardedRows::read(&bytes).map_err(malformed)?;
+        permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
+        let tenant = TenantId::new(rows.tenant()).map_err(|e| rpc_failure(Wire::Invalid, e))?;
+        let out_of_order_ms = rows.out_of_order_ms();
+        let mut decoder = self.decoders.take();
+        rows.decode(&mut decoder.batch).map_err(malformed)?;
+        let batch = &decoder.batch;
+        if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
+            return Err(rpc_failure(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
+        }
+        let limits = &*self.config.limits_of(&tenant);
+        let (series_limit, in_order_ms) = (self.series_limit(limits), self.in_order_ms(limits));
+        let takes_series = self.gate.accepts_new_series();
+        let quotas = self.checks_lateness().then_some(&self.quotas);
+        let budget = self.budgets.of(&tenant);
+        let request = IngestRequest {
+            tenant: &tenant,
+            batch,
+            out_of_order_ms,
+            budget: &budget,
+            series_limit,
+            quotas,
+            accepts_new_series: takes_series,
+            in_order_ms,
+        };
+        let all: Vec<u32> = (0..batch.series.len() as u32).collect();
+        let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
+        shard.append(request, &all, &metadata).await.map_err(|e| failure(&e))
+    }
+
+    /// Returns the request's shard and its shard map, if this node leads it. The shard itself reports whether it is
+    /// sealed.
+    fn led_here(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
+        let group = GroupId(request.group);
+        let no_replica = || rpc_failure(Wire::NotFound, format!("no replica of {} here", group.name()));
+        let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;
+        let state = self.distributor.context.views.current();
+        let newest = state.shard_map.epoch;
+        let map = match state.epochs.iter().find(|map| map.epoch == epoch) {
+            Some(map) => *map,
+            None if epoch > newest => {
+                return Err(rpc_failure(Wire::Unavailable, format!("this node is at epoch {newest}, not yet {epoch}")));
+            }
+            None => return Err(rpc_failure(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
+        };
+        if request.shards != map.shards {
+            let message = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
+            return Err(rpc_failure(Wire::Invalid, message));
+        }
+        let shard = self.distributor.context.shards.get(group).ok_or_else(no_replica)?;
+        if shard.group.is_leader() {
+            return Ok((shard, map));
+        }
+        let leader = shard.group.leader().map(|(replica, node)| (replica, Peer { node }));
+        Err(failure(&IngestError::Raft(RaftError::NotLeader { group, leader })))
+    }
+}
+
+fn malformed(e: Malformed) -> Failure {
+    rpc_failure(Wire::Invalid, format!("decode forwarded rows: {e}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,319 @@
+//! Tests forwarding rows to a node that leads all shards.
+
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+
+use super::*;
+use crate::config::{Config, LiveConfig};
+use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
+use crate::head::{Head, HeadOptions};
+use crate::ingest::decode::exposition::push;
+use crate::ingest::decode::{DecodeLimits, DecoderPool};
+use crate::ingest::flush::flusher::{FlushOptions, Flusher};
+use crate::ingest::flush::history::HistoryWriter;
+use crate::ingest::forward::distributor::{Distributor, DistributorContext};
+use crate::ingest::limits::gate::{Gate, GateOptions};
+use crate::ingest::limits::rates::RateLimiter;
+use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::limits::series_quota::SeriesQuotas;
+use crate::ingest::outcome::{self, Reason, Rejections};
+use crate::ingest::shard::machine::{ShardMachine, ShardState};
+use crate::ingest::{Shards, metrics};
+use crate::meta::{self, ClusterId, Command, Init, META, Node, Views, shard_group};
+use crate::model::{Batch, Epoch, Labels, NodeId, SampleRow, ShardId};
+use crate::peers::{PeerError, Peers};
+use crate::raft::{self, Bootstrap, Host, HostOptions, ReplicaId};
+use crate::store::Bucket;
+use crate::store::catalog::actions::TableSchema;
+
+const SHARDS: u32 = 2;
+const LIMIT: u64 = 5;
+const NOW: i64 = 1_700_000_000_000;
+
+struct Leader {
+    ingest: Arc<Ingest>,
+    host: Host,
+    views: Views,
+}
+
+fn clock() -> Arc<dyn Clock> {
+    Arc::new(SystemClock::new())
+}
+
+/// A node with all shards and a limit of five series.
+async fn leader(inflight_bytes: u64) -> Leader {
+    let (mut registry, disk) = (Registry::default(), Arc::new(SimDisk::new(1)));
+    let raft_metrics = raft::Metrics::register(&mut registry);
+    let options = HostOptions { segment_bytes: 64 << 10, ..HostOptions::new("/node", NodeId(1)) };
+    let host = Host::open(options, disk, clock(), Arc::new(SeededRng::new(3)), raft_metrics).await.unwrap();
+    let (machine, views) = meta::MetaMachine::new();
+    let group = host.start_group(META, Box::new(machine), Bootstrap::SingleVoter).await.unwrap();
+    let init = Init {
+        cluster: ClusterId(uuid::Uuid::from_u128(1)),
+        node: Node { id: NodeId(1), name: "one".into(), ..Node::default() },
+        bucket: String::new(),
+        replication: 1,
+        shards: SHARDS,
+        shard_replicas: (0..u64::from(SHARDS)).map(|n| ReplicaId(n + 100)).collect(),
+        epoch: Epoch(1),
+        tables: Vec::new(),
+    };
+    group.propose(Command::Init(init).encode()).await.unwrap();
+    let (shards, budgets) = (Shards::default(), SeriesBudgets::default());
+    for id in (0..SHARDS).map(ShardId) {
+        let state = Arc::new(parking_lot::RwLock::new(ShardState::new(Head::new(HeadOptions::default(), 1))));
+        let machine = Box::new(ShardMachine::new(Arc::clone(&state), budgets.clone()));
+        let group = host.start_group(shard_group(Epoch(1), id), machine, Bootstrap::SingleVoter).await.unwrap();
+        shards.add(Arc::new(Shard::new(id, state, group)));
+    }
+    let metrics = metrics::Metrics::register(&mut registry);
+    let never_send = |_, _| panic!("a leader must not forward rows");
+    let flusher = Flusher {
+        shards: shards.clone(),
+        meta: meta::Client { group, views: views.clone(), peers: Peers::default(), clock: clock() },
+        views: views.clone(),
+        bucket: Bucket::open("memory://").unwrap(),
+        schema: TableSchema { version: 1, json: "{}".into(), rules: None },
+        clock: clock(),
+        options: FlushOptions { late_interval: Duration::ZERO, out_of_order_ms: 0, pressure_bytes: u64::MAX },
+        metrics: metrics.clone(),
+        pass: tokio::sync::Mutex::default(),
+        trigger: tokio::sync::Notify::new(),
+    };
+    let mut config = Config::default();
+    config.limits.max_global_series_per_user = LIMIT;
+    let bounds = GateOptions { inflight_bytes, head_bytes: 1 << 30, backlog_bytes: u64::MAX };
+    let (flusher, quota_shards) = (Arc::new(flusher), shards.clone());
+    let ingest = Ingest {
+        config: config.into(),
+        distributor: Distributor::new(context(NodeId(1), views.clone(), shards, Arc::new(never_send), &metrics)),
+        history: HistoryWriter::start(Arc::clone(&flusher), NodeId(1), LiveConfig::default()),
+        stored: Default::default(),
+        elections: Default::default(),
+        flusher,
+        quotas: SeriesQuotas {
+            me: NodeId(1),
+            views: views.clone(),
+            probes: Default::default(),
+            shards: quota_shards,
+            budgets: budgets.clone(),
+            clock: clock(),
+            send: Arc::new(|_, _| Box::pin(async { None })),
+            coordinators: Default::default(),
+            number: Default::default(),
+        },
+        rates: Arc::new(RateLimiter::new(clock())),
+        senders: Default::default(),
+        gate: Gate::new(bounds, metrics.clone()),
+        budgets,
+        decoders: DecoderPool::new(2),
+        decode_limits: DecodeLimits::default(),
+        clock: clock(),
+        metrics,
+        outcomes: outcome::Metrics::register(&mut registry),
+    };
+    Leader { ingest: Arc::new(ingest), host, views }
+}
+
+fn context(
+    me: NodeId,
+    views: Views,
+    shards: Shards,
+    send: crate::ingest::forward::distributor::SendRows,
+    metrics: &metrics::Metrics,
+) -> DistributorContext {
+    let (clock, rng, timeout) = (clock(), Arc::new(SeededRng::new(1)), Duration::from_secs(60));
+    DistributorContext {
+        me,
+        views,
+        shards,
+        send,
+        probes: Default::default(),
+        timeout,
+        clock,
+        rng,
+        metrics: metrics.clone(),
+    }
+}
+
+/// A node without shards that sends everything to the leader.
+fn other(leader: &Leader) -> Distributor {
+    let ingest = Arc::clone(&leader.ingest);
+    let send: crate::ingest::forward::distributor::SendRows = Arc::new(move |node, request| {
+        assert_eq!(node, NodeId(1), "the shards are placed on node 1");
+        let ingest = Arc::clone(&ingest);
+        Box::pin(async move { Ok::<_, PeerError>(ingest.append_rows(request).await) })
+    });
+    Distributor::new(context(NodeId(2), leader.views.clone(), Shards::default(), send, &leader.ingest.metrics))
+}
+
+fn batch(series: std::ops::Range<u32>, value: f64) -> Batch {
+    let mut batch = Batch::default();
+    for n in series {
+        let labels = Labels::from_pairs([("__name__", format!("m{n}"))]);
+        push(&mut batch, &TenantId::anonymous(), &labels, SampleRow { t: NOW, v: value, start: 0 });
+    }
+    batch
+}
+
+async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    let tenant = TenantId::anonymous();
+    // The sender's series limit is ignored: only the leader has the series counts.
+    let budget = SeriesBudgets::default().of(&tenant);
+    let request = IngestRequest {
+        tenant: &tenant,
+        batch,
+        out_of_order_ms: 60_000,
+        budget: &budget,
+        series_limit: 1,
+        quotas: None,
+        accepts_new_series: true,
+        in_order_ms: None,
+    };
+    distributor.append(request).await
+}
+
+#[tokio::test]
+async fn rows_from_another_node_are_stored_as_if_they_had_come_here() {
+    let leader = leader(1 << 20).await;
+    let other = other(&leader);
+    let outcome = append(&other, &batch(0..4, 1.0)).await.unwrap();
+    assert_eq!((outcome.samples, outcome.rejected.total()), (4, 0));
+    let held = |leader: &Leader| {
+        let shards = leader.ingest.distributor.context.shards.all();
+        shards.iter().map(|s| s.state.read().series_of(&TenantId::anonymous())).collect::<Vec<_>>()
+    };
+    assert!(held(&leader).iter().all(|n| *n > 0), "every shard has some: {:?}", held(&leader));
+    let outcome = append(&other, &batch(0..4, 1.0)).await.unwrap();
+    assert_eq!((outcome.samples, outcome.rejected.total()), (4, 0), "a repeat is stored once and acknowledged");
+    let outcome = append(&other, &batch(0..4, 2.0)).await.unwrap();
+    assert_eq!((outcome.samples, outcome.rejected.count(Reason::NewValueForTimestamp)), (0, 4));
+    assert!(outcome.rejected.to_string().contains("another value is stored"), "{}", outcome.rejected);
+    let outcome = append(&other, &batch(2..9, 1.0)).await.unwrap();
+    let refused = outcome.rejected.count(Reason::MaxSeriesPerUser);
+    assert_eq!((outcome.samples, refused, held(&leader).iter().sum::<u64>()), (3, 4, LIMIT), "the leader's limit");
+    assert_eq!(leader.ingest.budgets.of(&TenantId::anonymous()).active(), LIMIT);
+    let here = leader.ingest.store(&TenantId::anonymous(), &mut batch(4..6, 1.0), Rejections::default()).await.unwrap();
+    assert_eq!(here.samples + here.rejected.total(), 2);
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn other_nodes_are_tried_after_the_local_leader_fails() {
+    let leader = leader(1 << 20).await;
+    let distributor = &leader.ingest.distributor;
+    let shard = &distributor.context.shards.all()[0];
+    let placed = |is_refused| distributor.known(shard.group.id(), Some(shard), is_refused).placed;
+    assert_eq!([placed(false), placed(true)], [vec![], vec![NodeId(1)]]);
+    leader.host.shutdown().await;
+}
+
+/// One sample of a series, `hours` from now.
+fn at(series: u32, hours: i64) -> Batch {
+    let mut batch = batch(series..series + 1, 1.0);
+    batch.samples[0].t = clock().now_ms() + hours * 3_600_000;
+    batch
+}
+
+#[tokio::test]
+async fn a_sample_from_a_clock_that_was_ahead_makes_no_others_late() {
+    let leader = leader(1 << 20).await;
+    let other = other(&leader);
+    let stored = async |mut batch: Batch| {
+        let stored = leader.ingest.store(&TenantId::anonymous(), &mut batch, Rejections::default()).await;
+        stored.unwrap().samples
+    };
+    assert_eq!(stored(at(0, 0)).await, 1);
+    // The receiving node's clock is ahead too, so it accepts the sample.
+    assert_eq!(append(&other, &at(0, 9)).await.unwrap().samples, 1);
+    // Covers existing and new series, written locally and forwarded.
+    for series in 0..4 {
+        assert_eq!(stored(at(series, 0)).await, 1, "series {series}");
+        assert_eq!(stored(at(series, -3)).await, 1, "series {series}");
+        assert_eq!(append(&other, &at(series, 0)).await.unwrap().samples, 1, "series {series}");
+    }
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn full_heads_accept_existing_and_recently_retired_series() {
+    let leader = leader(1 << 20).await;
+    let store = async |series: std::ops::Range<u32>| {
+        let stored = leader.ingest.store(&TenantId::anonymous(), &mut batch(series, 1.0), Rejections::default()).await;
+        let outcome = stored.unwrap();
+        (outcome.samples, outcome.rejected.count(Reason::HeadFull))
+    };
+    assert_eq!(store(0..2).await, (2, 0));
+    leader.ingest.gate.observe((1 << 30) + 1, 0);
+    assert_eq!(store(1..3).await, (1, 1));
+    for shard in leader.ingest.distributor.context.shards.all().iter() {
+        let start = crate::model::time::window_start(NOW);
+        shard.group.propose(crate::ingest::shard::entry::close_entry(start)).await.unwrap();
+        shard.group.propose(crate::ingest::shard::entry::flushed_entry(1, &[])).await.unwrap();
+        assert_eq!(shard.state.read().head.stats().series, 0);
+    }
+    assert_eq!(store(0..3).await, (2, 1));
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_overloaded_leader_rejects_rows_before_unpacking() {
+    let leader = leader(1000).await;
+    let _taken = leader.ingest.gate.enter(990).unwrap();
+    let e = append(&other(&leader), &batch(0..4, 1.0)).await.unwrap_err();
+    assert!(matches!(&e, IngestError::Overloaded(why) if why.contains("node 1: in-flight requests")), "{e}");
+    leader.host.shutdown().await;
+}
+
+#[tokio::test]
+async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
+    let leader = leader(1 << 20).await;
+    let of = |epoch, shard, shards, rows: &'static [u8]| {
+        let group = shard_group(Epoch(epoch), ShardId(shard)).0;
+        leader.ingest.append_rows(AppendRequest {
+            group,
+            shards,
+            rows: rows.into(),
+            uncompressed_bytes: 0,
+            ..Default::default()
+        })
+    };
+    let cases = [
+        (of(0, 0, SHARDS, b"").await, Wire::StaleEpoch),
+        (of(1, 0, SHARDS + 1, b"").await, Wire::Invalid),
+        (of(2, 0, SHARDS, b"").await, Wire::Unavailable),
+        (of(1, SHARDS, SHARDS, b"").await, Wire::NotFound),
+        (of(1, 0, SHARDS, b"rows").await, Wire::Invalid),
+        (leader.ingest.append_rows(AppendRequest { shards: SHARDS, ..AppendRequest::default() }).await, Wire::NotFound),
+    ];
+    for (n, (reply, want)) in cases.into_iter().enumerate() {
+        let failure = reply.failure.unwrap();
+        assert_eq!(failure.kind(), want, "case {n}: {}", failure.message);
+    }
+    // Send all rows to one shard, although some belong to the other.
+    let (tenant, budget) = (TenantId::anonymous(), SeriesBudgets::default().of(&TenantId::anonymous()));
+    let batch = batch(0..8, 1.0);
+    let request = IngestRequest {
+        tenant: &tenant,
+        batch: &batch,
+        out_of_order_ms: 0,
+        budget: &budget,
+        series_limit: 0,
+        quotas: None,
+        accepts_new_series: true,
+        in_order_ms: None,
+    };
+    let group = shard_group(Epoch(1), ShardId(0));
+    let packed = crate::ingest::forward::rows::pack(request, group, &[0, 1, 2, 3, 4, 5, 6, 7], &[]).unwrap();
+    let misplaced = AppendRequest {
+        group: group.0,
+        shards: SHARDS,
+        rows: packed.bytes,
+        uncompressed_bytes: 0,
+        ..Default::default()
+    };
+    let failure = leader.ingest.append_rows(misplaced).await.failure.unwrap();
+    assert_eq!((failure.kind(), failure.message.as_str()), (Wire::Invalid, "a row does not belong to shard 0"));
+    leader.host.shutdown().await;
+}

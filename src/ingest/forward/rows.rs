@@ -1,0 +1,253 @@
+//! The wire format for forwarding one request's rows to a shard's leader.
+//!
+//! *Invariants:* for any input, a decoded batch satisfies the invariants of [`Batch`]: label sets are canonical, ranges
+//! are in bounds and histograms are valid. The memory needed for decoding is known before it is allocated.
+//!
+//! *Not here:* routing (`ingest::forward::distributor`), sections (`ingest::shard::entry`).
+#![doc = ""]
+#![doc = include_str!("format.md")]
+
+use std::cell::RefCell;
+use std::ops::Range;
+
+use bytes::Bytes;
+use zstd::bulk::{Compressor, Decompressor};
+
+use crate::ingest::IngestError;
+use crate::ingest::codec::{ByteReader, Malformed, put_varint};
+use crate::ingest::shard::entry::{Section, SectionBuilder, SeriesRef};
+use crate::ingest::shard::ingester::IngestRequest;
+use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
+use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
+use crate::peers::MESSAGE_BYTES;
+use crate::raft::{GroupId, RaftError};
+
+const VERSION: u8 = 1;
+/// Limit on the uncompressed rows, and separately on their expanded labels.
+const MAX_BYTES: usize = 128 << 20;
+/// Smaller payloads are sent uncompressed.
+const MIN_COMPRESS_BYTES: usize = 4 << 10;
+/// Higher levels are slower than the network between nodes.
+const ZSTD_LEVEL: i32 = 1;
+/// Bytes reserved for the other fields of the message.
+const ENVELOPE_BYTES: usize = 1 << 10;
+
+thread_local! {
+    // Reused, because creating a context costs as much as compressing a small request.
+    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
+    static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
+}
+
+/// Encoded rows, ready to send.
+#[derive(Debug, Clone)]
+pub struct PackedRows {
+    /// Compressed if that is shorter.
+    pub bytes: Bytes,
+    /// Length once uncompressed; 0 if not compressed.
+    pub uncompressed: u64,
+}
+
+/// Encodes the given series and metadata rows of a request for `group`.
+pub fn pack(
+    request: IngestRequest<'_>,
+    group: GroupId,
+    rows: &[u32],
+    metadata: &[u32],
+) -> Result<PackedRows, IngestError> {
+    let rows = encode(request, rows, metadata);
+    let compressed = (rows.len() >= MIN_COMPRESS_BYTES).then(|| compress(&rows)).flatten();
+    let uncompressed = compressed.as_ref().map_or(0, |_| rows.len() as u64);
+    let too_large = |bytes, limit| Err(RaftError::TooLarge { group, bytes, limit }.into());
+    if rows.len() > MAX_BYTES {
+        return too_large(rows.len(), MAX_BYTES);
+    }
+    let bytes = Bytes::from(compressed.unwrap_or(rows));
+    match bytes.len() > MESSAGE_BYTES - ENVELOPE_BYTES {
+        true => too_large(bytes.len(), MESSAGE_BYTES - ENVELOPE_BYTES),
+        false => Ok(PackedRows { bytes, uncompressed }),
+    }
+}
+
+fn encode(request: IngestRequest<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
+    let batch = request.batch;
+    let mut section = SectionBuilder::for_floats(rows.len());
+    let (mut front, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);
+    for (n, index) in rows.iter().enumerate() {
+        let row = &batch.series[*index as usize];
+        let labels = batch.labels_of(row);
+        let shared = last.bytes().zip(labels.bytes()).take_while(|(a, b)| a == b).count();
+        put_varint(&mut front, shared as u64);
+        put_varint(&mut front, (labels.len() - shared) as u64);
+        front.extend_from_slice(&labels.as_bytes()[shared..]);
+        label_bytes += labels.len();
+        last = labels;
+        section.rows_of(SeriesRef::New(n as u32), batch, row);
+    }
+    metadata.iter().for_each(|m| section.metadata(&batch.metadata[*m as usize]));
+    let section = section.finish(request.tenant.as_str(), request.out_of_order_ms);
+    let mut out = Vec::with_capacity(front.len() + section.len() + 32);
+    out.push(VERSION);
+    put_varint(&mut out, label_bytes as u64);
+    put_varint(&mut out, rows.len() as u64);
+    put_varint(&mut out, front.len() as u64);
+    out.extend_from_slice(&front);
+    out.extend_from_slice(&section);
+    out
+}
+
+/// Returns the compressed bytes if they are smaller. Errors are ignored, because they only cost bandwidth.
+fn compress(rows: &[u8]) -> Option<Vec<u8>> {
+    COMPRESSOR.with_borrow_mut(|slot| {
+        let zstd = match slot {
+            Some(zstd) => zstd,
+            none => none.insert(Compressor::new(ZSTD_LEVEL).ok()?),
+        };
+        zstd.compress(rows).ok().filter(|compressed| compressed.len() < rows.len())
+    })
+}
+
+const BAD_COMPRESSION: Malformed = Malformed { what: "compressed rows", at: 0 };
+
+/// Validates the uncompressed length that a message declares.
+pub fn uncompressed_len(uncompressed: u64) -> Result<usize, Malformed> {
+    usize::try_from(uncompressed).ok().filter(|n| *n <= MAX_BYTES).ok_or(BAD_COMPRESSION)
+}
+
+/// Decompresses the rows of a message. The caller must have reserved the declared length.
+pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
+    let (length, malformed) = (uncompressed_len(uncompressed)?, BAD_COMPRESSION);
+    if length == 0 {
+        return Ok(bytes);
+    }
+    let mut rows = Vec::new();
+    DECOMPRESSOR.with_borrow_mut(|slot| {
+        let zstd = match slot {
+            Some(zstd) => zstd,
+            none => none.insert(Decompressor::new().map_err(|_| malformed)?),
+        };
+        rows.reserve_exact(length);
+        zstd.decompress_to_buffer(&bytes, &mut rows).map_err(|_| malformed)
+    })?;
+    (rows.len() == length).then(|| rows.into()).ok_or(malformed)
+}
+
+/// Forwarded rows whose header has been parsed.
+pub struct ForwardedRows<'a> {
+    label_bytes: usize,
+    count: usize,
+    front: ByteReader<'a>,
+    section: Section<'a>,
+}
+
+impl<'a> ForwardedRows<'a> {
+    /// Parses the header of uncompressed rows.
+    pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
+        let mut r = ByteReader::new(bytes);
+        if r.byte("rows version")? != VERSION {
+            return Err(r.malformed("rows version"));
+        }
+        let label_bytes = usize::try_from(r.varint("label bytes")?).ok().filter(|n| *n <= MAX_BYTES);
+        let label_bytes = label_bytes.ok_or(r.malformed("label bytes"))?;
+        let count = r.count("row count")?;
+        let front = r.part("labels")?;
+        let section = Section::decode(r)?;
+        Ok(Self { label_bytes, count, front, section })
+    }
+
+    pub fn tenant(&self) -> &'a str {
+        self.section.tenant
+    }
+
+    /// How late the samples may be, milliseconds.
+    pub fn out_of_order_ms(&self) -> i64 {
+        self.section.out_of_order_ms
+    }
+
+    /// Memory needed for the decoded batch, excluding data that is no larger than its encoding.
+    pub fn batch_bytes(&self) -> usize {
+        let floats = self.section.float_count() * size_of::<SampleRow>();
+        self.label_bytes + self.count * size_of::<SeriesRow>() + floats
+    }
+
+    /// Clears `batch` and decodes all rows into it. The caller must have reserved [`Self::batch_bytes`].
+    pub fn decode(mut self, batch: &mut Batch) -> Result<(), Malformed> {
+        batch.clear();
+        self.read_labels(batch)?;
+        let Batch { series, samples, histograms, exemplars, metadata, .. } = batch;
+        fill(series, |row| &mut row.samples, self.section.floats(), samples)?;
+        fill(series, |row| &mut row.histograms, self.section.histograms().map(valid), histograms)?;
+        fill(series, |row| &mut row.exemplars, self.section.exemplars(), exemplars)?;
+        for row in self.section.metadata() {
+            metadata.push(row?);
+        }
+        Ok(())
+    }
+
+    /// Adds a series to `batch` for each label set.
+    fn read_labels(&mut self, batch: &mut Batch) -> Result<(), Malformed> {
+        let wrong = Malformed { what: "labels of a row", at: 0 };
+        let mut bytes = std::mem::take(&mut batch.labels).into_bytes();
+        let (front, mut last) = (&mut self.front, 0..0);
+        batch.series.reserve(self.count);
+        for _ in 0..self.count {
+            let shared = front.varint("shared bytes")?;
+            let shared = usize::try_from(shared).ok().filter(|n| *n <= last.len()).ok_or(wrong)?;
+            let length = front.count("label bytes")?;
+            let rest = front.take(length, "label bytes")?;
+            let start = bytes.len();
+            if start + shared + rest.len() > self.label_bytes {
+                return Err(wrong);
+            }
+            bytes.extend_from_within(last.start..last.start + shared);
+            bytes.extend_from_slice(rest);
+            last = start..bytes.len();
+            let labels = start as u32..last.end as u32;
+            batch.series.push(SeriesRow { labels, hash: 0, samples: 0..0, histograms: 0..0, exemplars: 0..0 });
+        }
+        batch.labels = String::from_utf8(bytes).map_err(|_| wrong)?;
+        let seed = tenant_seed(self.section.tenant);
+        for row in &mut batch.series {
+            let labels = batch.labels.get(row.labels.start as usize..row.labels.end as usize);
+            let labels = labels.filter(|labels| is_canonical(labels)).ok_or(wrong)?;
+            row.hash = series_hash_seeded(seed, labels);
+        }
+        Ok(())
+    }
+}
+
+type DecodedRow<T> = Result<(SeriesRef, T), Malformed>;
+
+fn valid(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow> {
+    let (series, row) = item?;
+    row.h.validate().map_err(|_| Malformed { what: "histogram", at: 0 })?;
+    Ok((series, row))
+}
+
+/// Appends items to `table` and records their ranges in `series`. The items must be in series order.
+fn fill<T>(
+    series: &mut [SeriesRow],
+    range_of: fn(&mut SeriesRow) -> &mut Range<u32>,
+    items: impl Iterator<Item = DecodedRow<T>>,
+    table: &mut Vec<T>,
+) -> Result<(), Malformed> {
+    let wrong = Malformed { what: "series of a row", at: 0 };
+    let mut last = None;
+    for item in items {
+        let (SeriesRef::New(n), value) = item? else { return Err(wrong) };
+        if last.is_some_and(|last| n < last) {
+            return Err(wrong);
+        }
+        let range = range_of(series.get_mut(n as usize).ok_or(wrong)?);
+        let at = table.len() as u32;
+        if last != Some(n) {
+            range.start = at;
+        }
+        range.end = at + 1;
+        last = Some(n);
+        table.push(value);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,271 @@
+//! Validates a decoded request against its tenant's limits before anything is written to the log.
+//!
+//! *Invariants:* after [`limits::admit`], the batch satisfies every limit that can be checked from the request alone. Each
+//! removed row is counted with its reason. A valid request causes no allocation.
+//!
+//! *Not here:* order, duplicates and lateness (the shard's head decides them identically on all replicas), series
+//! limits (`limits::series_budget`), memory limits during decoding (`decode`).
+
+use std::ops::{Range, RangeInclusive};
+
+use crate::config::Limits;
+use crate::ingest::outcome::{Reason, Rejections};
+use crate::model::labels::LabelIter;
+use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
+
+/// The start of the year 1. Readers of the tables cannot represent earlier times.
+const EARLIEST_MS: i64 = -62_135_596_800_000;
+
+/// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
+/// `rejected`. Returns the timestamp of the oldest remaining sample, or `i64::MAX` if there is none.
+pub fn admit(
+    batch: &mut Batch,
+    limits: &Limits,
+    (now_ms, retention_start_ms): (i64, i64),
+    rejected: &mut Rejections,
+) -> i64 {
+    let grace = i64::try_from(limits.creation_grace_period.as_millis()).unwrap_or(i64::MAX);
+    let latest = now_ms.saturating_add(grace);
+    let Batch { labels, series, samples, histograms, exemplars, .. } = batch;
+    series.retain_mut(|row| {
+        let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
+        if let Err(reason) = check_labels(canonical, limits) {
+            let count = (row.samples.len() + row.histograms.len()).max(1);
+            rejected.add(reason, count as u64, || explain(reason, canonical, limits));
+            return false;
+        }
+        let times = retention_start_ms.max(EARLIEST_MS)..=latest;
+        let mut refuse = |t: i64, n: usize| {
+            if t < EARLIEST_MS {
+                let text = || format!("{} at {t} ms is before the year 1", describe(canonical));
+                return rejected.add(Reason::SampleTooOld, n as u64, text);
+            }
+            if t < retention_start_ms {
+                let kept = Limits::shown_retention(limits.retention_ms());
+                let text =
+                    || format!("{} at {} is older than {kept} (limits.retention)", describe(canonical), format_time(t));
+                return rejected.add(Reason::SampleTooOld, n as u64, text);
+            }
+            rejected.add(Reason::TooFarInFuture, n as u64, || {
+                // Include this node's time, so that the sender can see when this node's clock is wrong.
+                let here = format_time(now_ms);
+                let (series, grace) = (describe(canonical), grace / 1000);
+                let limit = "limits.creation_grace_period";
+                format!("{series} at {t} is more than {grace} s ahead of {here}, this node's time ({limit})")
+            });
+        };
+        row.samples = keep(samples, &row.samples, |s| s.t, &times, &mut refuse);
+        row.histograms = keep(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
+        row.exemplars = keep(exemplars, &row.exemplars, |e| e.t, &times, &mut refuse);
+        has_data(row)
+    });
+    batch.times().fold(i64::MAX, i64::min)
+}
+
+fn has_data(row: &SeriesRow) -> bool {
+    !(row.samples.is_empty() && row.histograms.is_empty() && row.exemplars.is_empty())
+}
+
+/// Moves the rows of `range` that are within `times` to its front, in order, and returns their range.
+fn keep<T>(
+    rows: &mut [T],
+    range: &Range<u32>,
+    time: impl Fn(&T) -> i64,
+    times: &RangeInclusive<i64>,
+    refuse: &mut impl FnMut(i64, usize),
+) -> Range<u32> {
+    let rows = &mut rows[range.start as usize..range.end as usize];
+    let Some(first) = rows.iter().position(|row| !times.contains(&time(row))) else { return range.clone() };
+    let example = time(&rows[first]);
+    let mut kept = first;
+    for at in first + 1..rows.len() {
+        if times.contains(&time(&rows[at])) {
+            rows.swap(kept, at);
+            kept += 1;
+        }
+    }
+    refuse(example, rows.len() - kept);
+    range.start..range.start + kept as u32
+}
+
+/// Checks a label set in canonical form.
+fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
+    let (mut count, mut named) = (0, false);
+    for (name, value) in LabelIter::over(canonical) {
+        count += 1;
+        named |= name == METRIC_NAME;
+        if name.len() > limits.max_label_name_length {
+            return Err(Reason::LabelNameTooLong);
+        }
+        if value.len() > limits.max_label_value_length {
+            return Err(Reason::LabelValueTooLong);
+        }
+    }
+    if !named {
+        return Err(Reason::MissingMetricName);
+    }
+    if count > limits.max_label_names_per_series {
+        return Err(Reason::MaxLabelNamesPerSeries);
+    }
+    Ok(())
+}
+
+#[cold]
+fn explain(reason: Reason, canonical: &str, limits: &Limits) -> String {
+    let series = describe(canonical);
+    let longest = |of: fn((&str, &str)) -> usize| LabelIter::over(canonical).map(of).max().unwrap_or(0);
+    match reason {
+        Reason::LabelNameTooLong => {
+            let (have, limit) = (longest(|(n, _)| n.len()), limits.max_label_name_length);
+            format!("{series} has a label name of {have} bytes, the limit is {limit} (limits.max_label_name_length)")
+        }
+        Reason::LabelValueTooLong => {
+            let (have, limit) = (longest(|(_, v)| v.len()), limits.max_label_value_length);
+            format!("{series} has a label value of {have} bytes, the limit is {limit} (limits.max_label_value_length)")
+        }
+        Reason::MaxLabelNamesPerSeries => {
+            let (have, limit) = (LabelIter::over(canonical).count(), limits.max_label_names_per_series);
+            format!("{series} has {have} labels, the limit is {limit} (limits.max_label_names_per_series)")
+        }
+        _ => format!("{series} has no metric name"),
+    }
+}
+
+#[cold]
+pub(crate) fn format_time(t: i64) -> String {
+    jiff::Timestamp::from_millisecond(t).map_or_else(|_| format!("{t} ms"), |t| t.to_string())
+}
+
+/// Formats a label set, truncated to a readable length.
+#[cold]
+pub(crate) fn describe(canonical: &str) -> String {
+    const MAX_LEN: usize = 300;
+    let mut text = Labels::from_pairs(LabelIter::over(canonical)).to_string();
+    if text.len() > MAX_LEN {
+        text.truncate(text.floor_char_boundary(MAX_LEN));
+        text.push('…');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::labels::series_hash;
+    use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow};
+
+    const NOW: i64 = 1_700_000_000_000;
+
+    /// Labels and timestamps of one series.
+    type Series<'a> = (&'a [(&'a str, &'a str)], &'a [i64]);
+
+    fn batch(series: &[Series<'_>]) -> Batch {
+        let mut b = Batch::default();
+        for (pairs, times) in series {
+            let labels = Labels::from_pairs(pairs.iter().copied());
+            let (from, samples) = (b.labels.len() as u32, b.samples.len() as u32);
+            b.labels.push_str(labels.canonical());
+            b.samples.extend(times.iter().map(|&t| SampleRow { t, v: t as f64, start: 0 }));
+            b.series.push(SeriesRow {
+                labels: from..b.labels.len() as u32,
+                hash: series_hash("anonymous", labels.canonical()),
+                samples: samples..b.samples.len() as u32,
+                histograms: 0..0,
+                exemplars: 0..0,
+            });
+        }
+        b
+    }
+
+    fn limits() -> Limits {
+        Limits {
+            creation_grace_period: Duration::from_secs(600),
+            max_label_names_per_series: 3,
+            max_label_name_length: 8,
+            max_label_value_length: 6,
+            ..Limits::default()
+        }
+    }
+
+    fn run_admit(b: &mut Batch) -> Rejections {
+        let mut rejected = Rejections::default();
+        admit(b, &limits(), (NOW, i64::MIN), &mut rejected);
+        rejected
+    }
+
+    #[test]
+    fn rejects_samples_beyond_the_grace_period_and_keeps_the_rest_in_order() {
+        let late = NOW + 600_001;
+        let mut b =
+            batch(&[(&[("__name__", "a")], &[1, late, 2, late + 5, NOW + 600_000]), (&[("__name__", "b")], &[late])]);
+        let rejected = run_admit(&mut b);
+        assert_eq!(rejected.count(Reason::TooFarInFuture), 3);
+        assert_eq!(b.series.len(), 1);
+        assert_eq!(b.samples_of(&b.series[0]).iter().map(|s| s.t).collect::<Vec<_>>(), [1, 2, NOW + 600_000]);
+        assert!(
+            rejected.to_string().contains("first: a at 1700000600001 is more than 600 s ahead of 2023-11-14T22:13:20Z"),
+            "{rejected}"
+        );
+    }
+
+    #[test]
+    fn rejects_samples_older_than_retention() {
+        let (mut b, mut rejected) =
+            (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
+        let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
+        admit(&mut b, &limits, (NOW, NOW - 7_200_000), &mut rejected);
+        let kept = b.samples_of(&b.series[0]).iter().map(|sample| sample.t);
+        assert_eq!(kept.collect::<Vec<_>>(), [NOW - 7_200_000, NOW]);
+        assert_eq!(rejected.count(Reason::SampleTooOld), 1);
+        assert!(
+            rejected.to_string().contains("a at 1970-01-01T00:00:00.001Z is older than 2h (limits.retention)"),
+            "{rejected}"
+        );
+    }
+
+    #[test]
+    fn rejects_times_that_tables_cannot_hold() {
+        let mut b = batch(&[(&[("__name__", "a")], &[-(1 << 55), EARLIEST_MS, 1])]);
+        let rejected = run_admit(&mut b);
+        assert_eq!((rejected.count(Reason::SampleTooOld), b.samples_of(&b.series[0]).len()), (1, 2));
+        assert!(rejected.to_string().contains("a at -36028797018963968 ms is before the year 1"), "{rejected}");
+    }
+
+    #[test]
+    fn rejects_histograms_and_exemplars_of_the_future_too() {
+        let mut b = batch(&[(&[("__name__", "a")], &[1])]);
+        b.histograms = [1, i64::MAX].map(|t| HistogramRow { t, h: Arc::new(Histogram::default()), start: 0 }).to_vec();
+        b.exemplars = [i64::MAX, 1].map(|t| ExemplarRow { t, v: 0.0, labels: Labels::empty() }).to_vec();
+        (b.series[0].histograms, b.series[0].exemplars) = (0..2, 0..2);
+        assert_eq!(run_admit(&mut b).count(Reason::TooFarInFuture), 2);
+        let row = &b.series[0];
+        assert_eq!((b.histograms_of(row).len(), b.exemplars_of(row)[0].t, row.exemplars.len()), (1, 1, 1));
+    }
+
+    #[test]
+    fn rejects_label_sets_over_a_limit_by_name() {
+        let four = [("__name__", "a"), ("b", "1"), ("c", "1"), ("d", "1")];
+        let mut b = batch(&[
+            (&four, &[1, 2]),
+            (&[("__name__", "a"), ("too_long_", "1")], &[1]),
+            (&[("__name__", "1234567")], &[1]),
+            (&[("b", "1")], &[1]),
+            (&four[..3], &[1]),
+        ]);
+        let rejected = run_admit(&mut b);
+        assert_eq!(b.series.len(), 1);
+        let counts: Vec<_> = rejected.iter().collect();
+        let want = [
+            (Reason::MissingMetricName, 1),
+            (Reason::MaxLabelNamesPerSeries, 2),
+            (Reason::LabelNameTooLong, 1),
+            (Reason::LabelValueTooLong, 1),
+        ];
+        assert_eq!(counts, want);
+        let first = "first: a{b=\"1\", c=\"1\", d=\"1\"} has 4 labels, the limit is 3 (limits.max_label_names_per_series) (err-mimir-max-label-names-per-series)";
+        assert!(rejected.to_string().ends_with(first), "{rejected}");
+    }
+}

@@ -1,0 +1,175 @@
+//! Admission control for writes, by in-flight request bytes, head memory and flush backlog.
+//!
+//! *Invariants:* a request is admitted or rejected in full, before it is decoded. Head statistics are only as fresh as
+//! the last [`Gate::observe`], so the limits need headroom.
+//!
+//! *Not here:* limits of tenants (`ingest::limits::admit`).
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::ingest::IngestError;
+use crate::ingest::metrics::Metrics;
+
+/// The node's admission limits.
+#[derive(Debug, Clone, Copy)]
+pub struct GateOptions {
+    /// Maximum bytes of in-flight requests, counting both bodies and their decoded form.
+    pub inflight_bytes: u64,
+    /// Maximum memory of all heads.
+    pub head_bytes: u64,
+    /// Maximum bytes of closed windows that are not in the bucket yet.
+    pub backlog_bytes: u64,
+}
+
+/// Admits write requests while the node is within its limits.
+pub struct Gate {
+    options: GateOptions,
+    inflight: AtomicU64,
+    head: AtomicU64,
+    backlog: AtomicU64,
+    closed: AtomicBool,
+    /// Whether head memory and backlog, respectively, were last logged as over their limits.
+    over: [AtomicBool; 2],
+    metrics: Metrics,
+}
+
+/// The in-flight bytes of an admitted request, released on drop.
+pub struct WritePermit<'a> {
+    gate: &'a Gate,
+    bytes: u64,
+}
+
+impl WritePermit<'_> {
+    /// Reserves `bytes` more, once the decoded size is known.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), IngestError> {
+        self.bytes += bytes as u64;
+        self.gate.reserve(bytes as u64, self.bytes)
+    }
+}
+
+impl Gate {
+    pub fn new(options: GateOptions, metrics: Metrics) -> Self {
+        let zero = || AtomicU64::new(0);
+        let (closed, over) = (AtomicBool::new(false), Default::default());
+        Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over, metrics }
+    }
+
+    /// Whether heads may create series. Between their memory limit and a quarter above it, they accept only existing
+    /// series, so that one tenant's cardinality explosion does not block the others.
+    pub fn accepts_new_series(&self) -> bool {
+        self.head.load(Ordering::Relaxed) <= self.options.head_bytes
+    }
+
+    /// Records the current head memory and flush backlog.
+    pub fn observe(&self, head_bytes: u64, backlog_bytes: u64) {
+        self.head.store(head_bytes, Ordering::Relaxed);
+        self.backlog.store(backlog_bytes, Ordering::Relaxed);
+        let (heads, backlog) = (self.options.head_bytes, self.options.backlog_bytes);
+        log_limit_change(&self.over[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
+        log_limit_change(&self.over[1], (backlog_bytes, backlog), "flush.max_backlog_bytes", "all writes are refused");
+    }
+
+    /// Rejects all further requests.
+    pub fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+    }
+
+    /// Admits a request with a body of `bytes` before it is read. The error names the exceeded limit.
+    pub fn enter(&self, bytes: usize) -> Result<WritePermit<'_>, IngestError> {
+        if self.closed.load(Ordering::Acquire) {
+            return Err(IngestError::Stopping);
+        }
+        let (head, backlog) = (self.head.load(Ordering::Relaxed), self.backlog.load(Ordering::Relaxed));
+        let limit = self.options.head_bytes;
+        if head > limit.saturating_add(limit / 4) {
+            return self.refuse(format!("heads hold {head} bytes, head.max_memory_bytes is {limit}"));
+        }
+        if backlog > self.options.backlog_bytes {
+            let limit = self.options.backlog_bytes;
+            return self.refuse(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
+        }
+        let permit = WritePermit { gate: self, bytes: bytes as u64 };
+        self.reserve(bytes as u64, bytes as u64)?;
+        Ok(permit)
+    }
+
+    /// Adds `bytes` to the in-flight count. The permit must already include them in its `total`, so that they are
+    /// released even if this fails.
+    fn reserve(&self, bytes: u64, total: u64) -> Result<(), IngestError> {
+        let held = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.metrics.inflight_bytes.set(held as i64);
+        let limit = self.options.inflight_bytes;
+        // A request is always admitted if no other is in flight: its size was limited when it was read.
+        if held > limit && held > total {
+            return self
+                .refuse(format!("in-flight requests would hold {held} bytes, write.max_inflight_bytes is {limit}"));
+        }
+        Ok(())
+    }
+
+    fn refuse<T>(&self, message: String) -> Result<T, IngestError> {
+        self.metrics.overloaded.inc();
+        Err(IngestError::Overloaded(message))
+    }
+}
+
+/// Logs once when usage exceeds a limit, and again when it falls to seven eighths of it.
+fn log_limit_change(is_over: &AtomicBool, (held, most): (u64, u64), setting: &str, effect: &str) {
+    if held > most && !is_over.swap(true, Ordering::Relaxed) {
+        tracing::warn!(held, most, setting, effect, "the node is over a capacity limit");
+    } else if held <= most / 8 * 7 && is_over.swap(false, Ordering::Relaxed) {
+        tracing::info!(held, most, setting, "the node is back under a capacity limit");
+    }
+}
+
+impl Drop for WritePermit<'_> {
+    fn drop(&mut self) {
+        let before = self.gate.inflight.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.gate.metrics.inflight_bytes.set(before.saturating_sub(self.bytes) as i64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn gate() -> Gate {
+        let options = GateOptions { inflight_bytes: 1000, head_bytes: 100, backlog_bytes: 50 };
+        Gate::new(options, Metrics::register(&mut prometheus_client::registry::Registry::default()))
+    }
+
+    #[test]
+    fn limits_and_releases_inflight_bytes() {
+        let gate = gate();
+        let mut first = gate.enter(200).unwrap();
+        first.grow(600).unwrap();
+        assert!(gate.enter(201).is_err());
+        let mut second = gate.enter(150).unwrap();
+        assert!(second.grow(100).is_err());
+        drop((first, second));
+        assert_eq!(gate.inflight.load(Ordering::Relaxed), 0, "rejected requests release their bytes");
+        assert!(gate.enter(10_000).is_ok(), "a single large request passes");
+        assert!(gate.enter(600).unwrap().grow(600).is_ok(), "also when it gets large later");
+        gate.close();
+        assert!(matches!(gate.enter(1), Err(IngestError::Stopping)));
+    }
+
+    #[test]
+    fn refuses_while_memory_or_backlog_is_over_its_bound() {
+        let gate = gate();
+        gate.observe(126, 0);
+        assert!(gate.enter(1).is_err());
+        gate.observe(125, 0);
+        assert!(gate.enter(1).is_ok() && !gate.accepts_new_series(), "existing series are still accepted");
+        let over = || gate.over.each_ref().map(|over| over.load(Ordering::Relaxed));
+        assert_eq!(over(), [true, false]);
+        gate.observe(100, 51);
+        assert!(gate.accepts_new_series());
+        assert!(gate.enter(1).is_err());
+        gate.observe(100, 50);
+        assert!(gate.enter(1).is_ok());
+        assert_eq!(over(), [true, true], "still above seven eighths of the limits");
+        gate.observe(80, 40);
+        assert_eq!(over(), [false, false]);
+    }
+}

@@ -1,0 +1,141 @@
+//! Deduplicates HA pairs: Prometheus servers that scrape the same targets and send the same series, except for one
+//! label.
+//!
+//! *Terms:* such servers are *replicas* of a *cluster*, identified by their external labels (`limits.ha_replica_label`,
+//! `limits.ha_cluster_label`).
+//!
+//! *Invariants:* samples of the elected replica are stored without the replica label. Samples of other replicas are
+//! dropped but acknowledged. Series that lack either label are stored unchanged. A request may contain series of
+//! several clusters.
+//!
+//! *Not here:* electing replicas (`alerting::elections`).
+
+use std::ops::Range;
+
+use futures::future::BoxFuture;
+
+use crate::config::Limits;
+use crate::error::Error;
+use crate::ingest::{Ingest, IngestError};
+use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
+use crate::model::{Batch, TenantId};
+
+/// One sender of an HA pair.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HaReplica {
+    pub tenant: TenantId,
+    /// Value of the cluster label.
+    pub cluster: String,
+    /// Value of the replica label.
+    pub name: String,
+}
+
+/// Tracks the elected replica of each HA cluster.
+pub trait HaElections: Send + Sync {
+    /// Records that a replica has just sent samples, and returns whether it is elected. A tenant may have at most
+    /// `max_clusters` clusters.
+    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
+}
+
+/// Counts of rows dropped because their replica is not elected.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct HaDropCounts {
+    pub(crate) samples: u64,
+    pub(crate) histograms: u64,
+    pub(crate) exemplars: u64,
+}
+
+impl Ingest {
+    /// Drops the series of non-elected replicas and strips the replica label from the others.
+    pub(crate) async fn deduplicate_ha(
+        &self,
+        tenant: &TenantId,
+        batch: &mut Batch,
+        limits: &Limits,
+    ) -> Result<HaDropCounts, IngestError> {
+        let mut known: Vec<(HaReplica, bool)> = Vec::new();
+        for row in &batch.series {
+            let Some((cluster, name)) = replica_of(batch.labels_of(row), limits) else { continue };
+            if known.iter().any(|(replica, _)| replica.cluster == cluster && replica.name == name) {
+                continue;
+            }
+            let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
+            let elections = self.elections.get().ok_or(IngestError::NoShards)?;
+            let is_elected = elections.is_elected(replica.clone(), limits.ha_max_clusters).await;
+            known.push((replica, is_elected.map_err(IngestError::Election)?));
+        }
+        let is_elected = |cluster: &str, name: &str| {
+            known.iter().any(|(replica, elected)| *elected && replica.cluster == cluster && replica.name == name)
+        };
+        let dropped = keep_elected(batch, tenant, limits, is_elected);
+        self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
+        Ok(dropped)
+    }
+}
+
+/// Cluster and replica of a series, if it has both labels.
+fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a str)> {
+    let value = |name: &str| LabelIter::over(canonical).find(|(n, _)| *n == name).map(|(_, value)| value);
+    Some((value(&limits.ha_cluster_label)?, value(&limits.ha_replica_label)?))
+}
+
+fn keep_elected(
+    batch: &mut Batch,
+    tenant: &TenantId,
+    limits: &Limits,
+    is_elected: impl Fn(&str, &str) -> bool,
+) -> HaDropCounts {
+    let (seed, mut dropped) = (tenant_seed(tenant.as_str()), HaDropCounts::default());
+    let Batch { labels, series, .. } = batch;
+    series.retain_mut(|row| {
+        let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
+        let Some((cluster, name)) = replica_of(canonical, limits) else { return true };
+        if !is_elected(cluster, name) {
+            dropped.samples += row.samples.len() as u64;
+            dropped.histograms += row.histograms.len() as u64;
+            dropped.exemplars += row.exemplars.len() as u64;
+            return false;
+        }
+        let mut kept = String::with_capacity(canonical.len());
+        for (name, value) in LabelIter::over(canonical).filter(|(name, _)| *name != limits.ha_replica_label) {
+            push_canonical(&mut kept, name, value);
+        }
+        row.hash = series_hash_seeded(seed, &kept);
+        row.labels = Range { start: labels.len() as u32, end: (labels.len() + kept.len()) as u32 };
+        labels.push_str(&kept);
+        true
+    });
+    dropped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::labels::series_hash;
+    use crate::model::{Labels, SampleRow, SeriesRow};
+
+    #[test]
+    fn series_of_the_elected_replica_stay_without_its_label() {
+        let (tenant, limits, mut batch) = (TenantId::anonymous(), Limits::default(), Batch::default());
+        let named = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().chain(&[("__name__", "up")]).copied());
+        let sent = [
+            named(&[("cluster", "c"), ("__replica__", "a")]),
+            named(&[("cluster", "c"), ("__replica__", "b")]),
+            named(&[("cluster", "d"), ("__replica__", "b"), ("zone", "z")]),
+            named(&[("__replica__", "b")]),
+        ];
+        for (t, labels) in (0..).zip(&sent) {
+            let from = batch.labels.len() as u32;
+            batch.labels.push_str(labels.canonical());
+            batch.samples.push(SampleRow { t, v: 1.0, start: 0 });
+            let (labels, samples) = (from..batch.labels.len() as u32, t as u32..t as u32 + 1);
+            batch.series.push(SeriesRow { labels, hash: 0, samples, histograms: 0..0, exemplars: 0..0 });
+        }
+        let dropped = keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
+        assert_eq!(dropped, HaDropCounts { samples: 1, ..HaDropCounts::default() });
+        let want = [named(&[("cluster", "c")]), named(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
+        let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
+        assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);
+        assert_eq!(batch.series[0].hash, series_hash("anonymous", want[0].canonical()));
+    }
+}

@@ -1,0 +1,388 @@
+//! Series quotas: enforces each tenant's limit of active series across the cluster.
+//!
+//! *Terms:*
+//! - A series is *active* if it received a sample within `limits.active_series_idle_timeout`.
+//! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
+//!
+//! *Invariants:*
+//! - While the coordinator stays the same, active plus granted series never exceed the limit.
+//! - No series is rejected while quota remains: the coordinator polls all nodes before it denies a request.
+//! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
+//!   limit therefore never blocks the cluster.
+//! - Existing series need no quota.
+//!
+//! *Not here:* identifying new series (`shard::ingester`), series that are granted but not applied yet (`limits::series_budget`).
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::series_budget::SeriesBudgets;
+use crate::env::Clock;
+use crate::ingest::shard::registry::Shards;
+use crate::meta::Views;
+use crate::model::{NodeId, TenantId};
+use crate::peers::{PeerProbes, Peers};
+use crate::proto::v1::{RoomReply, RoomRequest};
+
+/// Timeouts for a request to the coordinator, and for the coordinator's polls of other nodes.
+const RPC_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
+/// Minimum interval between polls of all nodes' series counts, while leaders are stable.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// A grant expires if its node does not confirm it within this time.
+const GRANT_TTL: Duration = Duration::from_secs(2);
+/// A node that has not responded to probes for this long is not chosen as coordinator.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+/// From this many tenants on, idle tenants are evicted whenever the map would have to grow.
+const EVICTION_THRESHOLD: usize = 1000;
+const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
+pub type SendQuotaRequest = Arc<dyn Fn(NodeId, RoomRequest) -> BoxFuture<'static, Option<RoomReply>> + Send + Sync>;
+
+/// Sends quota requests over the peer connections.
+pub fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
+    Arc::new(move |node, request| {
+        let peers = peers.clone();
+        Box::pin(async move { peers.series_quota(node, request, RPC_TIMEOUTS[0]).await.ok() })
+    })
+}
+
+/// Requests series quota, and grants it for the tenants that this node coordinates.
+pub struct SeriesQuotas {
+    pub me: NodeId,
+    /// Provides the node list and the current epoch.
+    pub views: Views,
+    /// Probe results of the other nodes.
+    pub probes: PeerProbes,
+    /// The replicas of this node.
+    pub shards: Shards,
+    /// Series that are granted and not applied yet.
+    pub budgets: SeriesBudgets,
+    pub clock: Arc<dyn Clock>,
+    pub send: SendQuotaRequest,
+    /// The tenants that this node coordinates.
+    pub coordinators: Mutex<HashMap<TenantId, QuotaCoordinator>>,
+    /// Sequence number of this node's last quota request.
+    pub number: AtomicU64,
+}
+
+/// Quota granted for new series.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct QuotaGrant {
+    pub series: u64,
+    /// Sequence number of the request.
+    pub number: u64,
+}
+
+/// The coordinator's view of a tenant's series.
+#[derive(Debug, Default)]
+pub struct QuotaCoordinator {
+    nodes: BTreeMap<NodeId, NodeSeriesCount>,
+    /// When all nodes were last polled. Cleared when a shard's leader changes, because its series could count twice.
+    refreshed: Option<Duration>,
+    /// When a shard's leader last changed. Rows in flight to the old leader request quota again.
+    leader_changed_at: Option<Duration>,
+}
+
+/// The series of a tenant on one node.
+#[derive(Debug, Default)]
+struct NodeSeriesCount {
+    /// Active and reserved series in the shards that the node leads.
+    active: u64,
+    /// Hash of the set of shards that the node leads.
+    leads: u64,
+    /// The last grant and its time. The node may not have received it yet.
+    granted: Option<(QuotaGrant, Duration)>,
+    /// When the node last reported its count.
+    reported_at: Duration,
+}
+
+impl QuotaCoordinator {
+    fn total(&self, now: Duration) -> u64 {
+        let is_pending = |(_, at): &&(QuotaGrant, Duration)| now.saturating_sub(*at) < GRANT_TTL;
+        let granted =
+            |share: &NodeSeriesCount| share.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
+        self.nodes.values().map(|share| share.active + granted(share)).sum()
+    }
+
+    /// Records a node's series count, which includes its grants up to number `usage.accounted`.
+    fn record(&mut self, node: NodeId, usage: RoomReply, now: Duration) {
+        let share = self.nodes.entry(node).or_default();
+        if share.leads != usage.leads {
+            (self.refreshed, self.leader_changed_at) = (None, Some(now));
+        }
+        (share.active, share.leads, share.reported_at) = (usage.active, usage.leads, now);
+        share.granted = share.granted.take().filter(|(grant, _)| grant.number > usage.accounted);
+    }
+
+    /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond count as
+    /// empty. A count from a quota request made since `polled_at` may be newer, and is kept.
+    fn refresh(&mut self, responses: &[(NodeId, RoomReply)], except: NodeId, polled_at: Duration, now: Duration) {
+        let is_older = |share: &NodeSeriesCount| share.reported_at < polled_at;
+        let responded = |node: &NodeId| responses.iter().any(|(other, _)| other == node);
+        self.nodes.retain(|node, share| *node == except || !is_older(share) || responded(node));
+        for (node, reply) in responses {
+            if self.nodes.get(node).is_none_or(is_older) {
+                self.record(*node, *reply, now);
+            }
+        }
+        self.refreshed = Some(now);
+    }
+
+    /// Grants the requested quota if it is available. Otherwise grants the remainder if `partial`, or returns `None`.
+    fn grant(&mut self, request: &RoomRequest, now: Duration, partial: bool) -> Option<u64> {
+        // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
+        self.nodes.entry(NodeId(request.node)).or_default().granted = None;
+        let left = request.limit.saturating_sub(self.total(now));
+        if left < request.wanted && !partial {
+            return None;
+        }
+        let grant = QuotaGrant { series: request.wanted.min(left), number: request.number };
+        self.nodes.entry(NodeId(request.node)).or_default().granted = Some((grant, now));
+        Some(grant.series)
+    }
+}
+
+impl SeriesQuotas {
+    /// Requests quota for `wanted` new series of a tenant. A `limit` of 0 means unlimited.
+    pub async fn grant(&self, tenant: &TenantId, limit: u64, wanted: u64) -> QuotaGrant {
+        let number = self.number.fetch_add(1, Ordering::Relaxed) + 1;
+        if limit == 0 || wanted == 0 {
+            return QuotaGrant { series: wanted, number };
+        }
+        let RoomReply { active, leads, .. } = self.local_usage(tenant);
+        let request =
+            RoomRequest { tenant: tenant.as_str().to_owned(), node: self.me.0, number, active, wanted, limit, leads };
+        for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
+            let responded =
+                tokio::time::timeout(RPC_TIMEOUTS[0], (self.send)(coordinator, request.clone())).await.ok().flatten();
+            if let Some(reply) = responded {
+                return QuotaGrant { series: reply.granted, number };
+            }
+        }
+        QuotaGrant { series: self.decide(tenant, &request).await, number }
+    }
+
+    /// Handles another node's request for quota, or its poll of the local series count.
+    pub async fn handle(&self, request: RoomRequest) -> RoomReply {
+        let Ok(tenant) = TenantId::new(&request.tenant) else { return RoomReply::default() };
+        if request.node != 0 {
+            return RoomReply { granted: self.decide(&tenant, &request).await, ..RoomReply::default() };
+        }
+        self.local_usage(&tenant)
+    }
+
+    /// A tenant's active and reserved series in the shards led here.
+    pub fn active_here(&self, tenant: &TenantId) -> u64 {
+        self.local_usage(tenant).active
+    }
+
+    /// The tenant's candidate coordinators in rank order: this node and all reachable ones. Every node computes the
+    /// same ranking and uses the first candidate that responds.
+    fn coordinators_of(&self, tenant: &TenantId) -> Vec<NodeId> {
+        let (state, now) = (self.views.current(), self.clock.monotonic());
+        let rank = |node: &NodeId| xxh3_64_with_seed(tenant.as_str().as_bytes(), node.0);
+        let is_reachable = |node: &NodeId| *node == self.me || self.probes.is_alive(*node, now, UNREACHABLE_AFTER);
+        let mut coordinators: Vec<NodeId> = state.nodes.keys().copied().filter(is_reachable).collect();
+        coordinators.sort_by_key(|node| std::cmp::Reverse(rank(node)));
+        coordinators
+    }
+
+    /// Decides, as coordinator, how many of the requested series to grant.
+    async fn decide(&self, tenant: &TenantId, request: &RoomRequest) -> u64 {
+        if let Some(granted) = self.decide_from_cache(tenant, request) {
+            return granted;
+        }
+        let (polled_at, node) = (self.clock.monotonic(), NodeId(request.node));
+        let others = self.poll_nodes(tenant, node).await;
+        let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
+        let coordinator = coordinators.entry(tenant.clone()).or_default();
+        coordinator.refresh(&others, node, polled_at, now);
+        coordinator.grant(request, now, true).unwrap_or(0)
+    }
+
+    /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
+    fn decide_from_cache(&self, tenant: &TenantId, request: &RoomRequest) -> Option<u64> {
+        let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
+        let age = |coordinator: &QuotaCoordinator| coordinator.refreshed.map(|at| now.saturating_sub(at));
+        if coordinators.len() >= EVICTION_THRESHOLD && coordinators.len() == coordinators.capacity() {
+            coordinators.retain(|_, coordinator| age(coordinator).is_some_and(|age| age < TENANT_IDLE_TIMEOUT));
+        }
+        let coordinator = coordinators.entry(tenant.clone()).or_default();
+        let usage = RoomReply { granted: 0, active: request.active, accounted: request.number, leads: request.leads };
+        coordinator.record(NodeId(request.node), usage, now);
+        let age = age(coordinator)?;
+        let is_settled = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
+        coordinator.grant(request, now, is_settled && age < REFRESH_INTERVAL)
+    }
+
+    /// Polls all nodes other than `except` for a tenant's series count. Nodes that do not respond are omitted.
+    async fn poll_nodes(&self, tenant: &TenantId, except: NodeId) -> Vec<(NodeId, RoomReply)> {
+        let state = self.views.current();
+        let request = RoomRequest { tenant: tenant.as_str().to_owned(), ..RoomRequest::default() };
+        let polls = state.nodes.keys().copied().filter(|node| *node != except).map(|node| {
+            let request = request.clone();
+            async move {
+                let reply = match node == self.me {
+                    true => Some(self.local_usage(tenant)),
+                    false => tokio::time::timeout(RPC_TIMEOUTS[1], (self.send)(node, request)).await.ok().flatten(),
+                };
+                Some((node, reply?))
+            }
+        });
+        join_all(polls).await.into_iter().flatten().collect()
+    }
+
+    fn local_usage(&self, tenant: &TenantId) -> RoomReply {
+        let (newest, all) = (self.views.current().shard_map.epoch, self.shards.all());
+        let led: Vec<_> = all.iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).collect();
+        let in_heads = || led.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
+        let (active, accounted) = self.budgets.of(tenant).count(in_heads);
+        let leads = led.iter().fold(0, |leads, shard| leads ^ xxh3_64(&shard.id.0.to_le_bytes()));
+        RoomReply { granted: 0, active, accounted, leads }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::clock::ManualClock;
+    use crate::meta::{ClusterId, Command, Init, Join, MetaMachine, Node};
+    use crate::model::Epoch;
+    use crate::peers::PeerProbe;
+    use crate::raft::{ReplicaId, StateMachine};
+
+    /// The quota state of the first node in a three-node cluster.
+    fn first_of_three_nodes(send: SendQuotaRequest) -> SeriesQuotas {
+        let ((mut machine, views), cluster) = (MetaMachine::new(), ClusterId(uuid::Uuid::from_u128(1)));
+        let node = Node { id: NodeId(1), name: "one".into(), ..Node::default() };
+        let (bucket, shard_replicas, tables) = (String::new(), vec![ReplicaId(100)], Vec::new());
+        let init = Init { cluster, node, bucket, replication: 1, shards: 1, shard_replicas, epoch: Epoch(1), tables };
+        machine.apply(1, &Command::Init(init).encode());
+        for (name, replica) in [("two", 2), ("three", 3)] {
+            let meta_replica = Some(ReplicaId(replica));
+            let join = Join { name: name.into(), grpc: name.into(), meta_replica, ..Join::default() };
+            machine.apply(replica, &Command::Join(join).encode());
+        }
+        let probes = PeerProbes::default();
+        let nodes: Vec<NodeId> = views.current().nodes.keys().copied().collect();
+        assert_eq!(nodes.len(), 3);
+        nodes.iter().for_each(|node| probes.record(*node, PeerProbe { at: Duration::ZERO, ahead_ms: None }));
+        SeriesQuotas {
+            me: NodeId(1),
+            views,
+            probes,
+            shards: Shards::default(),
+            budgets: SeriesBudgets::default(),
+            clock: Arc::new(ManualClock::at(0)),
+            send,
+            coordinators: Mutex::default(),
+            number: AtomicU64::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_next_node_grants_quota_if_the_coordinator_is_unreachable() {
+        let (asked, responses) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(vec![Some(3), None])));
+        let seen = Arc::clone(&asked);
+        let quotas = first_of_three_nodes(Arc::new(move |node, request| {
+            // Node 0 marks a poll of the series count.
+            let granted = if request.node == 0 { None } else { responses.lock().pop().flatten() };
+            if request.node != 0 {
+                seen.lock().push(node);
+            }
+            Box::pin(async move { granted.map(|granted| RoomReply { granted, ..RoomReply::default() }) })
+        }));
+        let tenants = (0..100).map(|n| TenantId::new(&format!("t{n}")).unwrap());
+        let tenant = tenants.into_iter().find(|tenant| quotas.coordinators_of(tenant)[2] == quotas.me).unwrap();
+        let coordinators = quotas.coordinators_of(&tenant);
+        assert_eq!(quotas.grant(&tenant, 10, 20).await.series, 3);
+        assert_eq!(*asked.lock(), coordinators[..2]);
+        assert_eq!(quotas.grant(&tenant, 10, 20).await.series, 10, "the limit holds without other nodes");
+        assert_eq!(*asked.lock(), [&coordinators[..2], &coordinators[..2]].concat());
+    }
+
+    #[tokio::test]
+    async fn all_nodes_are_asked_before_each_refusal_while_leaders_change() {
+        let asked = Arc::new(AtomicU64::default());
+        let counted = Arc::clone(&asked);
+        let quotas = first_of_three_nodes(Arc::new(move |_, _| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            Box::pin(async { Some(usage(6, 1)) })
+        }));
+        let clock = Arc::new(ManualClock::at(0));
+        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
+        let mut polls = Vec::new();
+        for (number, now_ms) in [(1, 0), (2, 0), (3, 2000), (4, 2000)] {
+            clock.set(now_ms);
+            let request = RoomRequest { wanted: 5, limit: 10, leads: 7, ..quota_request(2, number, 0) };
+            assert_eq!(quotas.decide(&tenant, &request).await, 4);
+            polls.push(asked.load(Ordering::Relaxed));
+        }
+        assert_eq!(polls, [1, 2, 3, 3]);
+    }
+
+    fn quota_request(node: u64, number: u64, wanted: u64) -> RoomRequest {
+        RoomRequest { tenant: "t".into(), node, number, active: 0, wanted, limit: 1000, leads: 0 }
+    }
+
+    fn usage(active: u64, accounted: u64) -> RoomReply {
+        RoomReply { active, accounted, ..RoomReply::default() }
+    }
+
+    #[test]
+    fn a_grant_counts_until_its_node_confirms_it() {
+        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
+        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), now, false), Some(600));
+        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, false), None);
+        assert_eq!(coordinator.grant(&quota_request(2, 1, 600), now, true), Some(400));
+        coordinator.record(NodeId(1), usage(0, 0), now);
+        assert_eq!(coordinator.total(now), 1000, "the first node has not received its grant yet");
+        coordinator.record(NodeId(1), usage(600, 1), now);
+        assert_eq!(coordinator.total(now), 1000);
+        coordinator.record(NodeId(2), usage(300, 1), now);
+        assert_eq!(coordinator.total(now), 900, "a hundred of its series were there already");
+    }
+
+    #[test]
+    fn a_stale_poll_response_is_ignored() {
+        let mut coordinator = QuotaCoordinator::default();
+        let at = Duration::from_millis;
+        // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
+        coordinator.record(NodeId(1), usage(0, 1), at(10));
+        let none = RoomReply::default();
+        for (number, active) in [(1, 0), (2, 300)] {
+            coordinator.record(NodeId(2), usage(active, number), at(11));
+            assert_eq!(coordinator.grant(&quota_request(2, number, 300), at(11), true), Some(300));
+        }
+        coordinator.refresh(&[(NodeId(2), none)], NodeId(1), at(10), at(12));
+        assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true), Some(400));
+        // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
+        coordinator.refresh(&[(NodeId(2), RoomReply { accounted: 2, ..none })], NodeId(3), at(20), at(21));
+        assert_eq!(coordinator.total(at(21)), 0);
+    }
+
+    #[test]
+    fn a_leader_change_forces_a_new_poll() {
+        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
+        let leads = |active, leads| RoomReply { active, leads, ..RoomReply::default() };
+        coordinator.refresh(&[(NodeId(1), leads(30, 3)), (NodeId(2), leads(0, 4))], NodeId(3), now, now);
+        coordinator.record(NodeId(2), leads(5, 4), now);
+        assert_eq!(coordinator.refreshed, Some(now));
+        coordinator.record(NodeId(2), leads(10, 5), now);
+        assert_eq!((coordinator.refreshed, coordinator.total(now)), (None, 40), "some series may count twice");
+    }
+
+    #[test]
+    fn an_unconfirmed_grant_expires() {
+        let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
+        coordinator.grant(&quota_request(1, 1, 600), now, false);
+        assert_eq!([0, 1, 2].map(|s| coordinator.total(now + Duration::from_secs(s))), [600, 600, 0]);
+    }
+}

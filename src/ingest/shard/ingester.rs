@@ -1,0 +1,439 @@
+//! Appends to one shard: resolves label sets against the head, proposes a section and interprets the verdicts.
+//!
+//! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
+//! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
+//! counted as held when they are applied.
+//!
+//! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides (`ingest::shard::machine`).
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::entry::{SectionBuilder, SeriesRef, with_lateness};
+use super::machine::SharedShard;
+use super::queue::AppendQueue;
+use super::reply::{RowRejection, SectionReply};
+use crate::ingest::IngestError;
+use crate::ingest::limits::admit::describe;
+use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
+use crate::ingest::limits::series_quota::SeriesQuotas;
+use crate::ingest::outcome::{Reason, WriteOutcome};
+use crate::meta::shard_of_group;
+use crate::model::time::format_duration_ms;
+use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId};
+use crate::raft::Group;
+
+/// Maximum attempts for rows whose series is retired between resolving and applying.
+const MAX_ATTEMPTS: usize = 3;
+
+/// A shard replica on this node.
+pub struct Shard {
+    pub id: ShardId,
+    /// The version of the shard map that the shard belongs to.
+    pub epoch: Epoch,
+    pub state: SharedShard,
+    pub group: Group,
+    queue: AppendQueue,
+}
+
+/// A write request with the limits that its shards apply.
+#[derive(Clone, Copy)]
+pub struct IngestRequest<'a> {
+    pub tenant: &'a TenantId,
+    pub batch: &'a Batch,
+    /// How late samples may be, milliseconds.
+    pub out_of_order_ms: i64,
+    /// The tenant's series count on this node.
+    pub budget: &'a Arc<SeriesBudget>,
+    /// The tenant's series limit; 0 means unlimited.
+    pub series_limit: u64,
+    /// Grants cluster-wide quota for new series. If `None`, the limit applies to this node only.
+    pub quotas: Option<&'a SeriesQuotas>,
+    /// Whether there is memory for new series.
+    pub accepts_new_series: bool,
+    /// A stricter lateness limit for samples that are out of order within their series, milliseconds.
+    pub in_order_ms: Option<i64>,
+}
+
+/// Maps a section row back to its series and sample in the batch.
+struct RowOrigin {
+    series: u32,
+    histogram: bool,
+    t: i64,
+}
+
+impl Shard {
+    /// `group` must already be running.
+    pub fn new(id: ShardId, state: SharedShard, group: Group) -> Self {
+        let queue = AppendQueue::start(group.clone());
+        let epoch = shard_of_group(group.id()).map_or_else(Epoch::default, |(epoch, _)| epoch);
+        Self { id, epoch, state, group, queue }
+    }
+
+    /// Appends the given series and metadata rows of the request, and waits until they are durable.
+    pub async fn append(
+        &self,
+        request: IngestRequest<'_>,
+        rows: &[u32],
+        metadata: &[u32],
+    ) -> Result<WriteOutcome, IngestError> {
+        if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows) {
+            let request = IngestRequest { batch: &batch, in_order_ms: None, ..request };
+            let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
+            outcome.merge(&Box::pin(self.append(request, &rows, &[])).await?);
+            if !metadata.is_empty() {
+                outcome.merge(
+                    &Box::pin(self.append(IngestRequest { in_order_ms: None, ..request }, &[], metadata)).await?,
+                );
+            }
+            return Ok(outcome);
+        }
+        let out_of_order_ms = self.lateness(request.tenant, request.out_of_order_ms);
+        let request = IngestRequest { out_of_order_ms, ..request };
+        let mut outcome = WriteOutcome::default();
+        let mut pending: Vec<u32> = rows.to_vec();
+        let mut metadata = metadata;
+        for attempt in 0..MAX_ATTEMPTS {
+            pending = self.attempt(request, &pending, metadata, attempt > 0, &mut outcome).await?;
+            metadata = &[];
+            if pending.is_empty() {
+                return Ok(outcome);
+            }
+        }
+        Err(IngestError::SeriesRetired { shard: self.id, series: pending.len() })
+    }
+
+    /// Encodes the rows of series that exist in this replica as a log section. Returns `None` if there are none.
+    pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<KnownRows> {
+        let (kept, unknown) = self.resolve(request, rows, false);
+        let mut section = SectionBuilder::for_floats(kept.len());
+        put_rows(request, &kept, &mut section);
+        if section.is_empty() {
+            return None;
+        }
+        let section = section.finish(request.tenant.as_str(), request.out_of_order_ms).into();
+        Some(KnownRows { section, kept, unknown })
+    }
+
+    /// Appends a section that another node built with [`Shard::known_rows`].
+    pub async fn append_section(&self, section: Vec<u8>) -> Result<SectionReply, IngestError> {
+        let lateness =
+            |tenant: &str, limit| TenantId::new(tenant).map_or(limit, |tenant| self.lateness(&tenant, limit));
+        let section = with_lateness(section, lateness).map_err(IngestError::Reply)?;
+        self.queue.append(section).await
+    }
+
+    /// Rejects out-of-order samples beyond `in_order_ms`. Returns the remaining rows and the rejections, or `None` if
+    /// nothing is rejected.
+    fn reject_out_of_order(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
+        let (limit, batch) = (request.in_order_ms?, request.batch);
+        let state = self.state.read();
+        let tenant = state.head.tenant(request.tenant)?;
+        let newest = state.head.tenant_stats(request.tenant)?.newest_t.min(self.group.now_ms());
+        let oldest = newest.saturating_sub(limit);
+        let keys = rows.iter().map(|row| &batch.series[*row as usize]).map(|row| (row.hash, batch.labels_of(row)));
+        let mut refused: HashMap<u64, HashSet<i64>> = HashMap::new();
+        for (index, id) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
+            let (row, Some(id)) = (&batch.series[*index as usize], id) else { continue };
+            let floats = batch.samples_of(row).iter().map(|sample| sample.t);
+            let times = floats.chain(batch.histograms_of(row).iter().map(|sample| sample.t));
+            let late = state.head.out_of_order(id, times.filter(|t| *t < oldest));
+            if !late.is_empty() {
+                refused.insert(row.hash, late);
+            }
+        }
+        if refused.is_empty() {
+            return None;
+        }
+        let shard_hashes: HashSet<u64> = rows.iter().map(|row| batch.series[*row as usize].hash).collect();
+        let keeps = |hash: u64, t: i64| refused.get(&hash).is_none_or(|late| !late.contains(&t));
+        let mut outcome = WriteOutcome::default();
+        let kept = batch.part_of(
+            |row, float| shard_hashes.contains(&row.hash) && keeps(row.hash, float.t),
+            |row, histogram| shard_hashes.contains(&row.hash) && keeps(row.hash, histogram.t),
+            |row, _| shard_hashes.contains(&row.hash),
+        );
+        for row in rows.iter().map(|row| &batch.series[*row as usize]) {
+            let Some(late) = refused.get(&row.hash) else { continue };
+            outcome.rejected.add(Reason::SampleOutOfOrder, late.len() as u64, || {
+                let window = format_duration_ms(limit);
+                let series = show(batch.labels_of(row));
+                format!("{series} has newer samples, and limits.out_of_order_time_window is {window}")
+            });
+        }
+        Some((kept, outcome))
+    }
+
+    /// The lateness limit to put in the entry, milliseconds. Lateness is measured from the tenant's newest sample. If
+    /// that is in the future, the limit is extended so that it does not make other samples late.
+    fn lateness(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
+        let newest = self.state.read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
+        let ahead = newest.saturating_sub(self.group.now_ms());
+        limit_ms.saturating_add(ahead.max(0))
+    }
+
+    /// Proposes once. Returns the series that must be proposed again with their labels.
+    async fn attempt(
+        &self,
+        request: IngestRequest<'_>,
+        rows: &[u32],
+        metadata: &[u32],
+        by_labels: bool,
+        outcome: &mut WriteOutcome,
+    ) -> Result<Vec<u32>, IngestError> {
+        let (mut kept, unknown) = self.resolve(request, rows, by_labels);
+        let mut section = SectionBuilder::for_floats(kept.len());
+        let unknown = self.without_late(request, unknown, outcome);
+        let reserved = match unknown.is_empty() {
+            true => None,
+            false => {
+                let known = self.returning(request, &unknown);
+                Some(reserve_new_series(request, (&unknown, &known), &mut section, &mut kept, outcome).await)
+            }
+        };
+        put_rows(request, &kept, &mut section);
+        metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
+        if section.is_empty() {
+            return Ok(Vec::new());
+        }
+        let bytes = section.finish(request.tenant.as_str(), request.out_of_order_ms);
+        let reply = self.queue.append(bytes).await?;
+        if let Some(reserved) = reserved {
+            reserved.applied();
+        }
+        Ok(tally_reply(request, &kept, &reply, outcome))
+    }
+
+    /// Rejects new series whose samples are all too late, because empty series would only use up quota. Also drops new
+    /// series with only exemplars, which Prometheus sends separately from samples.
+    fn without_late(&self, request: IngestRequest<'_>, mut unknown: Vec<u32>, outcome: &mut WriteOutcome) -> Vec<u32> {
+        if unknown.is_empty() {
+            return unknown;
+        }
+        let newest = self.state.read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
+        let (oldest, mut created) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
+        unknown.retain(|index| {
+            let row = &request.batch.series[*index as usize];
+            let floats = request.batch.samples_of(row).iter().map(|sample| sample.t);
+            let mut times = floats.chain(request.batch.histograms_of(row).iter().map(|sample| sample.t));
+            let samples = (row.samples.len() + row.histograms.len()) as u64;
+            let first = times.clone().next().unwrap_or_default();
+            let is_late = samples > 0 && times.all(|t| t < oldest);
+            if is_late {
+                outcome.rejected.add(Reason::SampleTooOld, samples, || too_old(request, row, first));
+            }
+            if samples > 0 && !is_late {
+                created.insert(row.hash);
+            }
+            samples == 0 || !is_late
+        });
+        unknown.retain(|index| created.contains(&request.batch.series[*index as usize].hash));
+        unknown
+    }
+
+    /// Hashes of recently retired series, which still count towards the limit and need no new quota.
+    fn returning(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
+        let state = self.state.read();
+        let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
+        hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
+    }
+
+    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
+    fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
+        let (mut kept, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
+        let state = self.state.read();
+        let Some(tenant) = state.head.tenant(request.tenant).filter(|_| !by_labels) else {
+            return (kept, rows.to_vec());
+        };
+        let keys = rows.iter().map(|index| {
+            let row = &request.batch.series[*index as usize];
+            (row.hash, request.batch.labels_of(row))
+        });
+        for (index, known) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
+            match known {
+                Some(id) => kept.push((*index, SeriesRef::Known(id.0))),
+                None => unknown.push(*index),
+            }
+        }
+        (kept, unknown)
+    }
+}
+
+/// Rows of existing series, encoded for forwarding to the leader.
+pub struct KnownRows {
+    /// The rows in log format.
+    pub section: Bytes,
+    kept: Vec<(u32, SeriesRef)>,
+    unknown: Vec<u32>,
+}
+
+impl KnownRows {
+    /// Adds the leader's reply to `outcome`. Returns the rows that must be sent with their labels.
+    pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
+        let mut rest = tally_reply(request, &self.kept, reply, outcome);
+        rest.extend(self.unknown);
+        rest
+    }
+}
+
+/// Adds the rows' data to the section: floats in order, then histograms and exemplars.
+fn put_rows(request: IngestRequest<'_>, kept: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
+    for (row, series) in kept {
+        let row = &request.batch.series[*row as usize];
+        request.batch.samples_of(row).iter().for_each(|s| section.float(*series, s));
+    }
+    for (index, series) in kept {
+        let row = &request.batch.series[*index as usize];
+        request.batch.histograms_of(row).iter().for_each(|h| section.histogram(*series, h));
+        request.batch.exemplars_of(row).iter().for_each(|e| section.exemplar(*series, e));
+    }
+}
+
+/// Reserves quota for new series and declares them in the section. Cluster-wide quota comes from the coordinator.
+async fn reserve_new_series(
+    request: IngestRequest<'_>,
+    (unknown, known): (&[u32], &HashSet<u64>),
+    section: &mut SectionBuilder,
+    kept: &mut Vec<(u32, SeriesRef)>,
+    outcome: &mut WriteOutcome,
+) -> SeriesReservation {
+    if !request.accepts_new_series {
+        // Series that a flush just retired do not count as new.
+        let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
+        let (back, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
+        for index in new {
+            let row = &request.batch.series[index as usize];
+            let samples = (row.samples.len() + row.histograms.len()) as u64;
+            outcome.rejected.add(Reason::HeadFull, samples, || {
+                let series = show(request.batch.labels_of(row));
+                format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
+            });
+        }
+        return declare_new_series(request, request.budget.reserve(0), (&back, known), section, kept, outcome);
+    }
+    let Some(quotas) = request.quotas else {
+        let guard = request.budget.reserve(request.series_limit);
+        return declare_new_series(request, guard, (unknown, known), section, kept, outcome);
+    };
+    let _quota_lock = request.budget.quota_lock().await;
+    let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
+    let hashes = hashes.filter(|hash| !known.contains(hash));
+    let grant = quotas.grant(request.tenant, request.series_limit, request.budget.unreserved(hashes)).await;
+    declare_new_series(request, request.budget.reserve_granted(grant), (unknown, known), section, kept, outcome)
+}
+
+/// Reserves each new series and declares it in the section. Series over the limit are rejected.
+fn declare_new_series(
+    request: IngestRequest<'_>,
+    mut guard: ReserveGuard<'_>,
+    (unknown, known): (&[u32], &HashSet<u64>),
+    section: &mut SectionBuilder,
+    kept: &mut Vec<(u32, SeriesRef)>,
+    outcome: &mut WriteOutcome,
+) -> SeriesReservation {
+    let labels = |index: u32| request.batch.labels_of(&request.batch.series[index as usize]);
+    let mut named: HashMap<&str, Option<SeriesRef>> = HashMap::with_capacity(unknown.len());
+    for index in unknown {
+        let row = &request.batch.series[*index as usize];
+        let series_ref = named.entry(labels(*index)).or_insert_with(|| {
+            let granted = known.contains(&row.hash) || guard.take(row.hash);
+            granted.then(|| section.new_series(row.hash, labels(*index)))
+        });
+        match series_ref {
+            Some(series) => kept.push((*index, *series)),
+            None => {
+                let samples = (row.samples.len() + row.histograms.len()) as u64;
+                outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || {
+                    let (limit, series) = (request.series_limit, show(labels(*index)));
+                    format!("limit of {limit} active series (limits.max_global_series_per_user) reached by {series}")
+                });
+            }
+        }
+    }
+    guard.finish()
+}
+
+/// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
+fn tally_reply(
+    request: IngestRequest<'_>,
+    kept: &[(u32, SeriesRef)],
+    reply: &SectionReply,
+    outcome: &mut WriteOutcome,
+) -> Vec<u32> {
+    let retry = tally_samples(request, kept, &reply.refused, outcome);
+    let stored = kept.iter().filter(|(series, _)| retry.binary_search(series).is_err());
+    let sent: u64 = stored.map(|(series, _)| request.batch.series[*series as usize].exemplars.len() as u64).sum();
+    outcome.exemplars += sent.saturating_sub(reply.dropped_exemplars);
+    retry
+}
+
+/// Like [`tally_reply`], without the exemplars.
+fn tally_samples(
+    request: IngestRequest<'_>,
+    kept: &[(u32, SeriesRef)],
+    refused: &[(u32, RowRejection)],
+    outcome: &mut WriteOutcome,
+) -> Vec<u32> {
+    let batch = request.batch;
+    let count =
+        |of: fn(&SeriesRow) -> usize| -> u64 { kept.iter().map(|(i, _)| of(&batch.series[*i as usize]) as u64).sum() };
+    outcome.samples += count(|r| r.samples.len());
+    outcome.histograms += count(|r| r.histograms.len());
+    if refused.is_empty() {
+        return Vec::new();
+    }
+    let origins = origins(batch, kept);
+    let mut retry = Vec::new();
+    for (row, rejection) in refused {
+        let Some(origin) = origins.get(*row as usize) else { continue };
+        let stored = if origin.histogram { &mut outcome.histograms } else { &mut outcome.samples };
+        *stored -= 1;
+        let reason = match rejection {
+            RowRejection::UnknownSeries => {
+                retry.push(origin.series);
+                continue;
+            }
+            RowRejection::Conflict => Reason::NewValueForTimestamp,
+            RowRejection::TooOld => Reason::SampleTooOld,
+            RowRejection::TooManyWindows => Reason::TooManyWindows,
+        };
+        outcome.rejected.add(reason, 1, || {
+            let labels = show(batch.labels_of(&batch.series[origin.series as usize]));
+            match rejection {
+                RowRejection::Conflict => {
+                    format!("another value is stored for this timestamp of {labels}: {}", origin.t)
+                }
+                RowRejection::TooManyWindows => format!("too many unflushed windows to accept {labels}, retry later"),
+                _ => too_old(request, &batch.series[origin.series as usize], origin.t),
+            }
+        });
+    }
+    retry.sort_unstable();
+    retry.dedup();
+    retry
+}
+
+/// Rows in the order of the section: all floats, then all histograms.
+fn origins(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
+    let of = |histogram: bool| {
+        kept.iter().flat_map(move |(series, _)| {
+            let row = &batch.series[*series as usize];
+            let floats = batch.samples_of(row).iter().map(|sample| sample.t).filter(move |_| !histogram);
+            let histograms = batch.histograms_of(row).iter().map(|sample| sample.t).filter(move |_| histogram);
+            floats.chain(histograms).map(move |t| RowOrigin { series: *series, histogram, t })
+        })
+    };
+    of(false).chain(of(true)).collect()
+}
+
+fn too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
+    let labels = show(request.batch.labels_of(row));
+    let window = format_duration_ms(request.out_of_order_ms);
+    format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")
+}
+
+fn show(canonical: &str) -> String {
+    describe(canonical)
+}

@@ -1,0 +1,330 @@
+//! A shard's replicated state machine: applies committed entries to the head and the ledger.
+//!
+//! *Terms:* the *ledger* records which windows are closed or flushed, and whether the shard is sealed.
+//!
+//! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
+//!
+//! *Invariants:*
+//! - `apply` reads no clock and no configuration.
+//! - Windows get their flush sequence when they are closed, in log order. `Flushed(n)` means that the table holds
+//!   everything closed up to `n`.
+//! - Head and ledger are consistent with each other while a reader holds the lock.
+//!
+//! *Not here:* proposing (`ingest::shard::ingester`), writing blocks (`ingest::flush::flusher`), consensus (`raft`).
+
+mod salvage;
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use super::entry::{Command, Section, SeriesRef};
+use super::reply::{RowRejection, SectionReply, append_reply};
+use crate::head::{Head, LateSamples, Verdict};
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::model::{SeriesId, TenantId};
+use crate::raft::{SnapshotWriter, StateMachine};
+
+pub use salvage::SalvagedShard;
+
+/// An id that no series has.
+const NO_SERIES: SeriesId = SeriesId(u32::MAX);
+
+/// A window that is closed and waits for its blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClosedWindow {
+    /// Flush sequence of the shard, from 1, without gaps.
+    pub sequence: u64,
+    /// Start of the window, milliseconds.
+    pub start: i64,
+    pub generation: u32,
+}
+
+/// Tracks a shard's closed and flushed windows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Ledger {
+    /// The last flush sequence assigned.
+    pub last_sequence: u64,
+    /// Everything up to this sequence is in the table and no longer in the head.
+    pub flushed: u64,
+    /// Closed, not flushed; ascending sequence.
+    pub closed: Vec<ClosedWindow>,
+    /// Newest catalog version that holds a flush of this shard, by tenant.
+    pub tables: BTreeMap<String, u64>,
+    /// Whether the shard has stopped accepting samples because its epoch has ended.
+    pub sealed: bool,
+}
+
+/// A shard's state at one moment.
+pub struct ShardState {
+    pub head: Head,
+    pub ledger: Ledger,
+}
+
+/// A shard's state, shared by the one writer (apply) and many readers.
+pub type SharedShard = Arc<RwLock<ShardState>>;
+
+/// Applies a shard's entries.
+pub struct ShardMachine {
+    state: SharedShard,
+    /// The node's series counts. They include this replica's series from apply until the replica is dropped.
+    budgets: SeriesBudgets,
+}
+
+impl ShardMachine {
+    /// A machine over an empty `state`, which readers share; its series count in `budgets`.
+    pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
+        Self { state, budgets }
+    }
+}
+
+impl Drop for ShardMachine {
+    fn drop(&mut self) {
+        let held = self.state.read().counted_series();
+        held.iter().for_each(|(tenant, n)| self.budgets.of(tenant).retired(*n));
+    }
+}
+
+impl StateMachine for ShardMachine {
+    fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
+        let applied = Command::decode(entry).and_then(|command| self.state.write().run(&command, &self.budgets));
+        // The entry passed its CRC and was written by this code, so a malformed one means the log is foreign.
+        // Continuing would let replicas diverge silently.
+        applied.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
+    }
+
+    fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
+        let state = self.state.read();
+        let ledger = state.ledger.encode();
+        let head = state.head.snapshot();
+        Ok(Box::new(move |out| {
+            out.write_all(&(ledger.len() as u32).to_le_bytes())?;
+            out.write_all(&ledger)?;
+            head.write(out)
+        }))
+    }
+
+    fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
+        let mut len = [0; 4];
+        from.read_exact(&mut len)?;
+        let mut ledger = Vec::new();
+        from.take(u64::from(u32::from_le_bytes(len))).read_to_end(&mut ledger)?;
+        let ledger = Ledger::decode(&ledger).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let mut state = self.state.write();
+        let seed = state.head.seed();
+        let head = Head::restore(from, seed).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+        let before = state.counted_series();
+        state.head = head;
+        state.ledger = ledger;
+        // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
+        state.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).add(*n));
+        before.iter().for_each(|(tenant, n)| self.budgets.of(tenant).retired(*n));
+        Ok(())
+    }
+}
+
+impl ShardState {
+    pub fn new(head: Head) -> Self {
+        Self { head, ledger: Ledger::default() }
+    }
+
+    fn run(&mut self, command: &Command<'_>, budgets: &SeriesBudgets) -> Result<Bytes, Malformed> {
+        match command {
+            // An empty reply signals a sealed shard: see `reply`.
+            Command::Append(_) if self.ledger.sealed => Ok(Bytes::new()),
+            Command::Append(sections) => {
+                let replies = sections.iter().map(|s| self.append(s, budgets)).collect::<Result<Vec<_>, _>>()?;
+                Ok(append_reply(&replies))
+            }
+            Command::Close { window_start } => {
+                self.close(*window_start);
+                Ok(Bytes::new())
+            }
+            Command::Flushed { sequence, tables } => {
+                self.flushed(*sequence, tables, budgets);
+                Ok(Bytes::new())
+            }
+            Command::Seal => {
+                self.counted_series().iter().for_each(|(tenant, n)| budgets.of(tenant).retired(*n));
+                self.ledger.sealed = true;
+                Ok(Bytes::new())
+            }
+        }
+    }
+
+    fn append(&mut self, section: &Section<'_>, budgets: &SeriesBudgets) -> Result<SectionReply, Malformed> {
+        self.append_mapped(section, budgets, SeriesId)
+    }
+
+    /// Appends a section. `map_id` translates its series ids to ids in the head.
+    fn append_mapped(
+        &mut self,
+        section: &Section<'_>,
+        budgets: &SeriesBudgets,
+        map_id: impl Fn(u32) -> SeriesId,
+    ) -> Result<SectionReply, Malformed> {
+        let tenant = TenantId::new(section.tenant).map_err(|_| Malformed { what: "tenant", at: 0 })?;
+        let (ids, created) = self.new_series(&tenant, section)?;
+        if !ids.is_empty() {
+            let hashes = section.new_series().filter_map(|series| series.ok().map(|(hash, _)| hash));
+            budgets.of(&tenant).applied(created, hashes);
+        }
+        let id = |series: SeriesRef| match series {
+            SeriesRef::Known(id) => map_id(id),
+            // An out-of-range index is treated as an unknown series.
+            SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
+        };
+        let refused = self.append_samples(section, id)?;
+        let mut dropped_exemplars = 0;
+        for exemplar in section.exemplars() {
+            let (series, e) = exemplar?;
+            // `UnknownSeries` is not counted as dropped: the series is proposed again with its exemplars.
+            dropped_exemplars += u64::from(self.head.append_exemplar(id(series), &e) == Verdict::TooOld);
+        }
+        for metadata in section.metadata() {
+            self.head.put_metadata(&tenant, metadata?);
+        }
+        Ok(SectionReply { created, refused, dropped_exemplars })
+    }
+
+    /// Appends the floats, then the histograms of a section. Returns the rejected rows in ascending order.
+    fn append_samples(
+        &mut self,
+        section: &Section<'_>,
+        id: impl Fn(SeriesRef) -> SeriesId,
+    ) -> Result<Vec<(u32, RowRejection)>, Malformed> {
+        let (mut refused, mut late, limit) = (Vec::new(), LateSamples::default(), section.out_of_order_ms);
+        let mut record = |row: u32, verdict: Verdict| {
+            let rejection = match verdict {
+                Verdict::Accepted | Verdict::Duplicate => return,
+                Verdict::Conflict => RowRejection::Conflict,
+                Verdict::TooOld => RowRejection::TooOld,
+                Verdict::UnknownSeries => RowRejection::UnknownSeries,
+                Verdict::TooManyWindows => RowRejection::TooManyWindows,
+            };
+            refused.push((row, rejection));
+        };
+        let mut rows = 0..;
+        for (float, row) in section.floats().zip(&mut rows) {
+            let (series, sample) = float?;
+            if let Some(verdict) = self.head.append_float_row(id(series), &sample, limit, (row, &mut late)) {
+                record(row, verdict);
+            }
+        }
+        for (histogram, row) in section.histograms().zip(&mut rows) {
+            let (series, sample) = histogram?;
+            if let Some(verdict) = self.head.append_histogram_row(id(series), sample, limit, (row, &mut late)) {
+                record(row, verdict);
+            }
+        }
+        self.head.apply_late(&mut late);
+        late.verdicts().iter().for_each(|(row, verdict)| record(*row, *verdict));
+        refused.sort_unstable_by_key(|(row, _)| *row);
+        Ok(refused)
+    }
+
+    /// Returns the ids of the section's declared series, and how many of them had to be created.
+    fn new_series(&mut self, tenant: &TenantId, section: &Section<'_>) -> Result<(Vec<SeriesId>, u64), Malformed> {
+        let before = self.series_of(tenant);
+        let ids = section
+            .new_series()
+            .map(|s| s.map(|(hash, labels)| self.head.get_or_create(tenant, hash, labels)))
+            .collect::<Result<Vec<SeriesId>, _>>()?;
+        let created = if ids.is_empty() { 0 } else { self.series_of(tenant) - before };
+        Ok((ids, created))
+    }
+
+    /// Series of a tenant in this shard.
+    pub fn series_of(&self, tenant: &TenantId) -> u64 {
+        self.head.tenant_stats(tenant).map_or(0, |s| s.series as u64)
+    }
+
+    fn close(&mut self, window_start: i64) {
+        if let Some(generation) = self.head.close(window_start) {
+            self.ledger.last_sequence += 1;
+            let sequence = self.ledger.last_sequence;
+            self.ledger.closed.push(ClosedWindow { sequence, start: window_start, generation });
+        }
+    }
+
+    fn flushed(&mut self, sequence: u64, tables: &[(String, u64)], budgets: &SeriesBudgets) {
+        let before = self.counted_series();
+        while let Some(window) = self.ledger.closed.first().copied().filter(|w| w.sequence <= sequence) {
+            self.ledger.closed.remove(0);
+            self.ledger.flushed = window.sequence;
+            self.head.mark_flushed(window.start, window.generation);
+        }
+        for (tenant, version) in tables {
+            let newest = self.ledger.tables.entry(tenant.clone()).or_default();
+            *newest = (*newest).max(*version);
+        }
+        let after = self.counted_series();
+        for (tenant, n) in before {
+            let left = after.get(&tenant).copied().unwrap_or(0);
+            if left < n {
+                budgets.of(&tenant).retired(n - left);
+            }
+        }
+    }
+
+    /// Whether the shard is sealed and all its samples are flushed.
+    pub fn is_drained(&self) -> bool {
+        self.ledger.sealed && self.ledger.closed.is_empty() && self.head.windows().is_empty()
+    }
+
+    /// Series that count towards limits, by tenant. A sealed shard has none: its series are counted in the next epoch.
+    fn counted_series(&self) -> BTreeMap<TenantId, u64> {
+        let tenants = self.head.tenants().filter(|_| !self.ledger.sealed);
+        tenants.map(|(_, tenant)| (tenant.clone(), self.series_of(tenant))).collect()
+    }
+}
+
+impl Ledger {
+    fn encode(&self) -> Vec<u8> {
+        let mut out = vec![2];
+        put_varint(&mut out, self.last_sequence);
+        put_varint(&mut out, self.flushed);
+        put_varint(&mut out, self.closed.len() as u64);
+        for window in &self.closed {
+            put_varint(&mut out, window.sequence);
+            put_zigzag(&mut out, window.start);
+            put_varint(&mut out, u64::from(window.generation));
+        }
+        put_varint(&mut out, self.tables.len() as u64);
+        for (tenant, version) in &self.tables {
+            put_str(&mut out, tenant);
+            put_varint(&mut out, *version);
+        }
+        out.push(u8::from(self.sealed));
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut r = ByteReader::new(bytes);
+        let version = r.byte("ledger version")?;
+        if !(1..=2).contains(&version) {
+            return Err(r.malformed("ledger version"));
+        }
+        let (last_sequence, flushed) = (r.varint("sequence")?, r.varint("sequence")?);
+        let n = r.count("windows")?;
+        let window = |r: &mut ByteReader<'_>| {
+            let (sequence, start) = (r.varint("sequence")?, r.zigzag("window start")?);
+            let generation = u32::try_from(r.varint("generation")?).map_err(|_| r.malformed("generation"))?;
+            Ok(ClosedWindow { sequence, start, generation })
+        };
+        let closed = (0..n).map(|_| window(&mut r)).collect::<Result<_, _>>()?;
+        let n = r.count("tables")?;
+        let table = |r: &mut ByteReader<'_>| Ok((r.str("tenant")?.to_owned(), r.varint("version")?));
+        let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
+        // Version 1 has no sealed flag.
+        let sealed = version > 1 && r.byte("sealed")? != 0;
+        Ok(Self { last_sequence, flushed, closed, tables, sealed })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,162 @@
+//! A shard's proposal queue, which batches the sections of concurrent requests into one entry.
+//!
+//! *Invariants:*
+//! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
+//! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart.
+//!   Entries therefore grow under load, while an idle shard proposes immediately.
+//!
+//! *Not here:* building sections (`ingest::shard::ingester`), replication (`raft`).
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use super::entry::append_entry;
+use super::reply::{SectionReply, read_append_reply};
+use crate::ingest::IngestError;
+use crate::raft::Group;
+
+/// Maximum entries in flight for an unreplicated and a replicated shard. The former syncs one entry while it fills the
+/// next. The latter keeps filling until the previous entry completes, because an entry's messages to other nodes cost
+/// more than a few hundred samples.
+const MAX_IN_FLIGHT: [usize; 2] = [2, 1];
+
+/// Minimum and maximum interval between entries of a replicated shard. Within these limits, it is twice the latency of
+/// the previous entry: slow entries indicate busy nodes, and fewer entries mean fewer messages
+/// (`docs/decisions/0004-gathering-under-load.md`).
+const BATCH_INTERVAL: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
+
+/// Maximum section bytes per entry. A larger section gets an entry of its own.
+const MAX_ENTRY_BYTES: usize = 1 << 20;
+
+/// Sections queued per shard before callers have to wait.
+const QUEUE_CAPACITY: usize = 1024;
+
+type SectionResult = Result<SectionReply, IngestError>;
+
+struct PendingSection {
+    section: Vec<u8>,
+    result_tx: oneshot::Sender<SectionResult>,
+}
+
+/// The sending end of the queue.
+#[derive(Clone)]
+pub struct AppendQueue {
+    sender: mpsc::Sender<PendingSection>,
+}
+
+impl AppendQueue {
+    /// Starts the task that proposes to `group`; it ends when all senders are gone.
+    pub fn start(group: Group) -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(run(group, receiver));
+        Self { sender }
+    }
+
+    /// Proposes a section and waits until it is applied: then it is durable on a majority.
+    pub async fn append(&self, section: Vec<u8>) -> SectionResult {
+        let (result_tx, result_rx) = oneshot::channel();
+        self.sender.send(PendingSection { section, result_tx }).await.map_err(|_| IngestError::Stopping)?;
+        result_rx.await.map_err(|_| IngestError::Stopping)?
+    }
+}
+
+/// Sections collected for the next entry.
+#[derive(Default)]
+struct SectionBatch {
+    sections: Vec<PendingSection>,
+    bytes: usize,
+    /// The first section that did not fit.
+    carried: Option<PendingSection>,
+}
+
+impl SectionBatch {
+    fn push(&mut self, waiting: PendingSection) {
+        let bytes = self.bytes + waiting.section.len();
+        if bytes > MAX_ENTRY_BYTES && !self.sections.is_empty() {
+            self.carried = Some(waiting);
+            return;
+        }
+        self.bytes = bytes;
+        self.sections.push(waiting);
+    }
+
+    fn is_full(&self) -> bool {
+        self.carried.is_some() || self.bytes >= MAX_ENTRY_BYTES
+    }
+
+    /// Takes the sections of one entry. A section that did not fit starts the next.
+    fn take(&mut self) -> Vec<PendingSection> {
+        let carried = self.carried.take();
+        let taken = std::mem::take(self).sections;
+        carried.into_iter().for_each(|waiting| self.push(waiting));
+        taken
+    }
+}
+
+async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
+    let mut in_flight = FuturesUnordered::new();
+    let mut gathered = SectionBatch::default();
+    let pause = tokio::time::sleep(Duration::ZERO);
+    tokio::pin!(pause);
+    let (mut began, mut pausing, mut open) = (Instant::now(), false, true);
+    loop {
+        let replicated = group.is_replicated();
+        while open && !gathered.is_full() {
+            match receiver.try_recv() {
+                Ok(waiting) => gathered.push(waiting),
+                Err(e) => {
+                    open = e != TryRecvError::Disconnected;
+                    break;
+                }
+            }
+        }
+        let gathers = pausing && open && !gathered.is_full();
+        if !gathered.sections.is_empty() && in_flight.len() < MAX_IN_FLIGHT[usize::from(replicated)] && !gathers {
+            in_flight.push(propose(&group, gathered.take()));
+            (began, pausing) = (Instant::now(), replicated);
+            pause.as_mut().reset(began + BATCH_INTERVAL[0]);
+            continue;
+        }
+        if !open && gathered.sections.is_empty() && in_flight.is_empty() {
+            return;
+        }
+        tokio::select! {
+            Some(()) = in_flight.next() => {
+                pause.as_mut().reset(began + (began.elapsed() * 2).clamp(BATCH_INTERVAL[0], BATCH_INTERVAL[1]));
+                pausing = replicated;
+            }
+            () = &mut pause, if pausing => pausing = false,
+            received = receiver.recv(), if open && !gathered.is_full() => match received {
+                Some(waiting) => gathered.push(waiting),
+                None => open = false,
+            },
+        }
+    }
+}
+
+async fn propose(group: &Group, batch: Vec<PendingSection>) {
+    let entry = append_entry(batch.iter().map(|w| w.section.as_slice()));
+    let outcome = match group.propose(entry).await {
+        Ok(applied) if applied.reply.is_empty() => Err(IngestError::Sealed),
+        Ok(applied) => read_append_reply(&applied.reply, batch.len()).map_err(IngestError::Reply),
+        Err(e) => Err(IngestError::from(e)),
+    };
+    match outcome {
+        Ok(replies) => {
+            for (waiting, reply) in batch.into_iter().zip(replies) {
+                // The request may have been cancelled; its rows are stored regardless.
+                let _ = waiting.result_tx.send(Ok(reply));
+            }
+        }
+        Err(e) => {
+            for waiting in batch {
+                let _ = waiting.result_tx.send(Err(e.clone()));
+            }
+        }
+    }
+}

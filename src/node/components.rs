@@ -1,0 +1,500 @@
+//! Builds the components of a node from its settings.
+//!
+//! *Flow:* `open` sets up the identity, bucket, log, meta and gRPC; the other methods build the roles on top.
+//!
+//! *Invariants:* the node's id is known before the log is opened, and the log is open before any writer exists.
+//!
+//! *Not here:* the order of starting and stopping (`node`).
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context;
+use futures::future::{join_all, select_all};
+use object_store::ObjectStore;
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
+
+use super::announce::Announcer;
+use super::clocks::{self, ClockSynchroniser};
+use super::failover::Failover;
+use super::identity::NodeIdentity;
+use super::prober::Prober;
+use super::quiesce::{self, Quiescer};
+use super::reconciler::Reconciler;
+use super::replacement::ReplacementNode;
+use super::replicas::ReplicaManager;
+use super::startup::{self, GrpcSocket};
+use super::{PermanentFailure, background, bucket};
+use crate::alerting;
+use crate::api::grpc;
+use crate::api::http::{ProcessInfo, Readiness};
+use crate::block;
+use crate::compact::{self, CompactOptions, Compactor};
+use crate::config::LiveConfig;
+use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
+use crate::ingest::decode::{DecodeLimits, DecoderPool};
+use crate::ingest::flush::flusher::{FlushOptions, Flusher};
+use crate::ingest::flush::history::HistoryWriter;
+use crate::ingest::forward::distributor::{Distributor, DistributorContext, peer_row_sender};
+use crate::ingest::limits::gate::{Gate, GateOptions};
+use crate::ingest::limits::rates::RateLimiter;
+use crate::ingest::limits::sender_clocks::SenderClocks;
+use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::limits::series_quota::{self, SeriesQuotas};
+use crate::ingest::{self, Ingest, Shards};
+use crate::meta::{self, Copier, Leases};
+use crate::model::time::WINDOW_MS;
+use crate::peers::tls::Tls;
+use crate::peers::{self, Peers};
+use crate::promql::exec::control::Limits;
+use crate::query::blocks::BlockReaders;
+use crate::query::budget::NodeBudget;
+use crate::query::remote::fragments_server::evaluate_rpc;
+use crate::query::remote::heads_server::read_head_rpc;
+use crate::query::stored::StoredReader;
+use crate::query::{self, HeadServer, Querier, Queries, QueryOptions, RemoteHeads};
+use crate::raft::{self, Group, Host, HostOptions, Router};
+use crate::store::cache::{CacheConfig, CachedStore};
+use crate::store::catalog::{TableRules, TableSchema};
+use crate::store::{self, Bucket, Tables};
+
+/// Version of the tables' columns and rules.
+const SCHEMA_VERSION: u32 = 2;
+/// Open block readers get the cache memory divided by this.
+const READER_CACHE_DIVISOR: u64 = 2;
+/// How long a starting node waits for all its groups to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time that a window stays in memory waiting for late samples.
+const MAX_LATE_WAIT_MS: i64 = WINDOW_MS / 2;
+
+/// The dependencies shared by the roles.
+pub struct Components {
+    pub config: LiveConfig,
+    pub clock: Arc<dyn Clock>,
+    pub host: Host,
+    pub bucket: Bucket,
+    pub me: NodeIdentity,
+    pub roles: Arc<OnceLock<grpc::Roles>>,
+    pub tables: Arc<Tables>,
+    pub meta: meta::Client,
+    pub leases: Arc<Leases>,
+    /// Counts the series in this node's heads.
+    pub budgets: SeriesBudgets,
+    pub alerting: alerting::AlertingStateHandle,
+    pub metrics: Metrics,
+}
+
+pub struct Metrics {
+    pub raft: raft::Metrics,
+    meta: meta::Metrics,
+    pub store: store::Metrics,
+    compact: compact::Metrics,
+    ingest: ingest::metrics::Metrics,
+    outcomes: ingest::outcome::Metrics,
+    query: query::Metrics,
+    clocks: clocks::Metrics,
+    pub alerting: alerting::Metrics,
+}
+
+impl Metrics {
+    pub fn register(registry: &mut Registry) -> Self {
+        Self {
+            raft: raft::Metrics::register(registry),
+            meta: meta::Metrics::register(registry),
+            store: store::Metrics::register(registry),
+            compact: compact::Metrics::register(registry),
+            ingest: ingest::metrics::Metrics::register(registry),
+            outcomes: ingest::outcome::Metrics::register(registry),
+            query: query::Metrics::register(registry),
+            clocks: clocks::Metrics::register(registry),
+            alerting: alerting::Metrics::register(registry),
+        }
+    }
+}
+
+impl Components {
+    /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
+    pub async fn open(
+        config: LiveConfig,
+        clock: Arc<dyn Clock>,
+        metrics: Metrics,
+        tls: Option<Tls>,
+        refused: Arc<SetOnce<String>>,
+        background: &mut JoinSet<()>,
+    ) -> anyhow::Result<Self> {
+        let (peers, socket) = (Peers::over(tls.clone()), GrpcSocket::open(&config, tls).await?);
+        let identity = startup::identify(&config, &peers, &socket).await?;
+        let bucket = bucket::open(&config, identity.as_ref()).await?;
+        let has_log = config.data_dir.join(startup::RAFT_DIR).exists();
+        match &identity {
+            Some(me) => {
+                bucket::verify_owner(&bucket, &me.cluster, bucket::may_claim(&bucket)).await?;
+            }
+            // Check before creating the log, so that a node rejected here can still join another cluster.
+            None if !has_log => bucket::probe(&bucket, &config, false).await?,
+            None => {}
+        }
+        let mut options =
+            HostOptions::new(config.data_dir.join(startup::RAFT_DIR), startup::node_of(identity.as_ref()));
+        options.segment_bytes = config.raft.segment_bytes.0;
+        options.snapshot_log_bytes = config.raft.snapshot_log_bytes.0;
+        let pace = config.raft.snapshot_send_bytes_per_second.0;
+        let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(pace));
+        let (disk, rng) = (Arc::new(SystemDisk), Arc::new(SystemRng));
+        let host = Host::open_with_router(options, disk, Arc::clone(&clock), rng, metrics.raft.clone(), router)
+            .await
+            .with_context(|| format!("open the log in {}", config.data_dir.display()))?;
+        let (group, views) = startup::start_meta(&host, identity.as_ref()).await?;
+        let me = match identity {
+            Some(me) => me,
+            None => {
+                if has_log {
+                    bucket::probe(&bucket, &config, views.current().cluster.is_some()).await?;
+                }
+                let tables = Tables::new(bucket.clone(), metrics.store.clone());
+                startup::bootstrap_cluster(&config, &socket, &group, &views, &tables).await?;
+                startup::persist_identity(&config, &bucket, &group, &views).await?
+            }
+        };
+        startup::set_peer_identity(&peers, &me);
+        let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
+        let roles = Arc::new(OnceLock::new());
+        let service =
+            grpc::PeerService { peers: peers.clone(), host: host.clone(), meta: meta.clone(), roles: roles.clone() };
+        let (address, server) = (socket.address.clone(), peers::server().add_service(service.server()));
+        background.spawn(async move {
+            if let Err(e) = socket.serve(server, false).await {
+                tracing::error!(error = %e, "the gRPC server failed");
+            }
+        });
+        background.spawn(startup::sync_addresses(peers, meta.views.clone()));
+        let rejection = Arc::clone(&refused);
+        let announcer = Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), refused };
+        // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
+        background.spawn(announcer.run());
+        tokio::select! {
+            entered = startup::wait_until_member(&meta, &me, &clock) => entered?,
+            why = rejection.wait() => return Err(PermanentFailure(why.clone()).into()),
+        }
+        let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
+        let tables = Arc::new(Tables::new(bucket.clone(), metrics.store.clone()));
+        let leases = Leases::new(me.node(), meta.clone());
+        background.spawn(Arc::clone(&leases).run());
+        let budgets = SeriesBudgets::default();
+        let alerting = alerting::AlertingStateHandle::default();
+        Ok(Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics })
+    }
+
+    /// Starts probing the other nodes and synchronising cluster time.
+    pub fn start_clock_sync(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
+        let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
+        let (probes, metrics) = (peers.probes(), self.metrics.clocks.clone());
+        background.spawn(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
+        background.spawn(ClockSynchroniser { views, probes, clock, metrics }.run());
+    }
+
+    /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
+    pub async fn start_shards(&self, background: &mut JoinSet<()>) -> anyhow::Result<Shards> {
+        let shards = Shards::default();
+        let (me, host, meta) = (self.me.node(), self.host.clone(), self.meta.clone());
+        let budgets = self.budgets.clone();
+        let replicas = ReplicaManager {
+            me,
+            host: host.clone(),
+            shards: shards.clone(),
+            meta: meta.clone(),
+            budgets,
+            alerting: self.alerting.clone(),
+            clock: Arc::clone(&self.clock),
+            retired: Mutex::default(),
+        };
+        let state = self.meta.views.current();
+        replicas.resume().await.context("start the shards")?;
+        if state.nodes.len() == 1 {
+            // No other node can serve the shards, so the first start must wait for them.
+            replicas.reconcile(&state).await.context("start the shards")?;
+        }
+        background.spawn(replicas.run());
+        let (clock, replace_after) = (Arc::clone(&self.clock), self.config.replace_after);
+        let quiescer = Quiescer {
+            host: host.clone(),
+            probes: meta.peers.probes(),
+            clock: Arc::clone(&clock),
+            after: self.config.raft.quiesce_after.max(quiesce::MIN_IDLE_TIME),
+            metrics: self.metrics.raft.clone(),
+        };
+        let (views, peers) = (meta.views.clone(), meta.peers.clone());
+        background.spawn(Failover { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
+        if !self.config.raft.quiesce_after.is_zero() {
+            background.spawn(quiescer.run());
+        }
+        background.spawn(Reconciler { host, meta, clock, replace_after }.run());
+        Ok(shards)
+    }
+
+    /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
+    pub async fn catch_up(&self) {
+        let all = async {
+            // Meta goes first, because it lists the groups.
+            wait_caught_up(&self.meta.group).await;
+            join_all(self.groups().iter().map(wait_caught_up)).await
+        };
+        if tokio::time::timeout(CATCH_UP_TIMEOUT, all).await.is_ok() {
+            return;
+        }
+        tracing::warn!("some groups are behind or have no leader yet");
+        let groups = self.groups();
+        // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
+        select_all(groups.iter().map(|group| Box::pin(wait_caught_up(group)))).await;
+        // Lagging replicas delay readiness for the same reason. Skip leaderless groups, which may not recover soon.
+        join_all(groups.iter().map(|group| async move {
+            while group.leader().is_some() && group.read_index().await.is_err() {
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        }))
+        .await;
+    }
+
+    /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
+    pub fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
+        let (me, meta) = (self.me.node(), self.meta.clone());
+        background.spawn(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
+        background.spawn(background::watch_isolation(meta.clone(), Arc::clone(ready)));
+        let replacement = ReplacementNode { me, host: self.host.clone(), meta };
+        if replacement.is_replacement() {
+            background.spawn(replacement.run(Arc::clone(ready)));
+        } else {
+            ready.set_ready();
+            tracing::info!("ready");
+        }
+    }
+
+    /// The local groups that still exist in meta.
+    fn groups(&self) -> Vec<Group> {
+        let state = self.meta.views.current();
+        self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
+    }
+
+    pub fn about(&self) -> ProcessInfo {
+        ProcessInfo {
+            node_name: self.config.node_name.clone(),
+            directory: std::env::current_dir().map_or_else(|_| String::new(), |dir| dir.display().to_string()),
+            started_ms: self.clock.now_ms(),
+        }
+    }
+
+    pub fn copier(&self) -> Copier {
+        let (meta, group) = (self.meta.clone(), self.meta.group.clone());
+        let propose = move |entry| {
+            let meta = meta.clone();
+            Box::pin(async move {
+                let reply = meta.propose_entry(entry).await;
+                reply.map_err(|e| crate::error::Error::new(crate::error::HasKind::kind(&e), e.to_string()))
+            }) as futures::future::BoxFuture<'static, _>
+        };
+        Copier {
+            bucket: self.bucket.clone(),
+            tables: Arc::clone(&self.tables),
+            views: self.meta.views.clone(),
+            propose: Arc::new(propose),
+            schema: Self::schema(),
+            is_leader: Arc::new(move || group.is_leader()),
+            backoff: meta::copier::RETRY_BACKOFF,
+            clock: Arc::clone(&self.clock),
+            metrics: self.metrics.meta.clone(),
+            store_metrics: self.metrics.store.clone(),
+        }
+    }
+
+    pub fn sweeper(&self) -> background::Sweeper {
+        background::Sweeper {
+            bucket: self.bucket.clone(),
+            tables: Arc::clone(&self.tables),
+            meta: self.meta.clone(),
+            clock: Arc::clone(&self.clock),
+            min_age: self.config.store.gc_age,
+            delays: background::sweep_delays(self.config.store.gc_interval),
+            metrics: self.metrics.store.clone(),
+        }
+    }
+
+    /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
+    /// The cap stops one tenant that may be a year late from delaying all flushes.
+    fn out_of_order_ms(&self) -> i64 {
+        let widest = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
+        let all = self.config.overrides.values().map(widest);
+        all.fold(widest(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
+    }
+
+    fn schema() -> TableSchema {
+        static SCHEMA: LazyLock<TableSchema> = LazyLock::new(|| {
+            let promoted: Vec<Arc<str>> = block::schema::DEFAULT_PROMOTED.map(Arc::from).to_vec();
+            let json = block::schema::delta_schema_json(&promoted).into();
+            TableSchema { version: SCHEMA_VERSION, json, rules: Some(TableRules::read_only()) }
+        });
+        SCHEMA.clone()
+    }
+
+    pub fn compactor(&self) -> Compactor {
+        let config = &self.config.compaction;
+        Compactor {
+            me: self.me.node(),
+            config: self.config.clone(),
+            meta: self.meta.clone(),
+            views: self.meta.views.clone(),
+            leases: Arc::clone(&self.leases),
+            tables: Arc::clone(&self.tables),
+            bucket: self.bucket.clone(),
+            schema: Self::schema(),
+            clock: Arc::clone(&self.clock),
+            options: CompactOptions {
+                interval: config.check_interval,
+                quiet: config.quiet_period,
+                out_of_order_ms: self.out_of_order_ms(),
+            },
+            metrics: self.metrics.compact.clone(),
+            pass_lock: tokio::sync::Mutex::default(),
+            quarantined: Default::default(),
+            retention_mismatches: Default::default(),
+        }
+    }
+
+    pub fn ingest(&self, shards: Shards) -> Ingest {
+        let config = &self.config;
+        let flusher = Flusher {
+            shards: shards.clone(),
+            meta: self.meta.clone(),
+            views: self.meta.views.clone(),
+            bucket: self.bucket.clone(),
+            schema: Self::schema(),
+            clock: Arc::clone(&self.clock),
+            options: FlushOptions {
+                late_interval: self.config.flush.late_interval,
+                out_of_order_ms: self.out_of_order_ms(),
+                pressure_bytes: config.head.max_memory_bytes.0 / 4 * 3,
+            },
+            metrics: self.metrics.ingest.clone(),
+            pass: tokio::sync::Mutex::default(),
+            trigger: tokio::sync::Notify::new(),
+        };
+        let routing = DistributorContext {
+            me: self.me.node(),
+            views: self.meta.views.clone(),
+            shards,
+            send: peer_row_sender(self.meta.peers.clone(), config.write.timeout),
+            probes: self.meta.peers.probes(),
+            timeout: config.write.timeout,
+            clock: Arc::clone(&self.clock),
+            rng: Arc::new(SystemRng),
+            metrics: self.metrics.ingest.clone(),
+        };
+        let gate = GateOptions {
+            inflight_bytes: config.write.max_inflight_bytes.0,
+            head_bytes: config.head.max_memory_bytes.0,
+            backlog_bytes: config.flush.max_backlog_bytes.0,
+        };
+        let body_bytes = config.write.max_body_bytes.0 as usize;
+        let flusher = Arc::new(flusher);
+        let quotas = SeriesQuotas {
+            me: self.me.node(),
+            views: self.meta.views.clone(),
+            probes: self.meta.peers.probes(),
+            shards: flusher.shards.clone(),
+            budgets: self.budgets.clone(),
+            clock: Arc::clone(&self.clock),
+            send: series_quota::peer_quota_sender(self.meta.peers.clone()),
+            coordinators: Mutex::default(),
+            // Seeded from the clock, so numbers keep increasing across restarts.
+            number: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
+        };
+        Ingest {
+            config: config.clone(),
+            distributor: Distributor::new(routing),
+            history: HistoryWriter::start(Arc::clone(&flusher), self.me.node(), config.clone()),
+            elections: Default::default(),
+            stored: OnceLock::new(),
+            flusher,
+            quotas,
+            rates: Arc::new(RateLimiter::new(Arc::clone(&self.clock))),
+            senders: SenderClocks::default(),
+            gate: Gate::new(gate, self.metrics.ingest.clone()),
+            budgets: self.budgets.clone(),
+            decoders: DecoderPool::new(16),
+            decode_limits: DecodeLimits::of_body(body_bytes),
+            clock: Arc::clone(&self.clock),
+            metrics: self.metrics.ingest.clone(),
+            outcomes: self.metrics.outcomes.clone(),
+        }
+    }
+
+    pub async fn cache(&self) -> anyhow::Result<CachedStore> {
+        let config = &self.config.store;
+        let memory_bytes = config.cache_memory_bytes.0 - config.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
+        let disk = (config.cache_disk_bytes.0 > 0)
+            .then(|| (self.config.data_dir.join("cache"), config.cache_disk_bytes.0 as usize));
+        let cluster = self.meta.views.current().cluster.map(|id| id.0.to_string()).unwrap_or_default();
+        let namespace = format!("{cluster} {}", self.bucket.url());
+        let cache = CacheConfig { memory_bytes: memory_bytes as usize, disk, namespace };
+        let store = Arc::clone(self.bucket.fail_fast().store());
+        CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
+    }
+
+    /// Serves the local heads to other nodes. The memory used counts against this node's query budget.
+    pub fn heads(&self, shards: Shards) -> HeadServer {
+        let config = &self.config.query;
+        HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)
+    }
+
+    /// Builds the reader of stored samples for the write path.
+    pub fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
+        let (querier, node) = (Arc::clone(&queries.querier), Arc::clone(heads.budget()));
+        StoredReader { querier, node, max_bytes: self.config.query.max_bytes.0 }
+    }
+
+    pub fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
+        let config = &self.config.query;
+        let readers = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
+        let node = Arc::clone(heads.budget());
+        let querier = Querier {
+            shards,
+            tables: Arc::clone(&self.tables),
+            meta: self.meta.views.clone(),
+            recent: Some(meta::MetaBarrier::new(self.meta.clone())),
+            blocks: BlockReaders::new(store, readers as usize),
+            config: self.config.clone(),
+            remote: RemoteHeads::new(read_head_rpc(self.meta.peers.clone(), heads), Arc::clone(&self.clock))
+                .watching(self.meta.clone()),
+            evaluate: Some(evaluate_rpc(self.meta.peers.clone())),
+        };
+        let options = QueryOptions {
+            timeout: config.timeout,
+            lookback_ms: config.lookback_delta.as_millis() as i64,
+            concurrency: config.max_concurrency,
+            queue: config.max_queued,
+            threads: match config.threads {
+                0 => std::thread::available_parallelism().map_or(1, |cores| cores.get()),
+                threads => threads,
+            },
+            limits: Limits {
+                max_samples: usize::try_from(config.max_samples).unwrap_or(usize::MAX),
+                max_bytes: usize::try_from(config.max_bytes.0).unwrap_or(usize::MAX),
+            },
+            features: config.features,
+            results_cache_bytes: usize::try_from(config.results_cache_bytes.0).unwrap_or(usize::MAX),
+        };
+        Queries::new(Arc::new(querier), node, options, Arc::clone(&self.clock), self.metrics.query.clone())
+    }
+}
+
+/// Waits until a group has applied all previously acknowledged entries.
+async fn wait_caught_up(group: &Group) {
+    while let Err(e) = group.read_index().await {
+        tracing::debug!(group = group.id().0, error = %e, "still catching up");
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,131 @@
+//! Fast failover: starts elections as soon as a leader's node dies or hangs, without waiting for missed heartbeats.
+//!
+//! *Invariants:*
+//! - Safety depends only on Raft. This module only triggers elections early.
+//! - A node is dead if its port refuses connections, and hung if it misses several probes in a row. A cooldown limits
+//!   the disruption to a node that is merely slow.
+//! - The remaining replicas campaign one after another, each only if the previous one failed.
+//!
+//! *Not here:* elections (`raft`), leadership transfer at shutdown (`node::reconciler`).
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::net::TcpStream;
+
+use crate::env::Clock;
+use crate::meta::Views;
+use crate::model::NodeId;
+use crate::peers::Peers;
+use crate::raft::{Group, Host, ReplicaId};
+
+/// Connection timeout and, below, the delays before reconnecting: a dying process does not close all sockets at once.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+const RECONNECT_DELAYS: [Duration; 3] =
+    [Duration::from_millis(5), Duration::from_millis(20), Duration::from_millis(80)];
+
+/// A node counts as hung while the age of its last probe response is in this range. Beyond it, normal elections have
+/// already happened.
+const HANG_RANGE: [Duration; 2] = [Duration::from_millis(550), Duration::from_secs(3)];
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum time between two failovers from the same hung node.
+const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
+
+/// Delay between the campaigns of successive replicas.
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
+
+/// Detects failed nodes and takes over the leadership of their groups.
+pub struct Failover {
+    pub me: NodeId,
+    pub host: Host,
+    pub views: Views,
+    pub peers: Peers,
+    pub clock: Arc<dyn Clock>,
+}
+
+impl Failover {
+    /// Runs until dropped.
+    pub async fn run(self) {
+        tokio::join!(self.watch_connections(), self.watch_hung_nodes());
+    }
+
+    /// Fails over from hung nodes, which accept connections but do not respond.
+    async fn watch_hung_nodes(&self) {
+        let (probes, mut failed_over) = (self.peers.probes(), BTreeMap::<NodeId, Duration>::new());
+        let mut last = self.clock.monotonic();
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let now = self.clock.monotonic();
+            let was_paused = now.saturating_sub(std::mem::replace(&mut last, now)) > CHECK_INTERVAL * 4;
+            if was_paused {
+                // This node itself was paused, so wait for fresh probe results.
+                tokio::time::sleep(HANG_RANGE[0] * 2).await;
+                last = self.clock.monotonic();
+                continue;
+            }
+            failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
+            let hangs = |node: &NodeId| {
+                let unresponsive = probes.of(*node).map(|pulse| now.saturating_sub(pulse.at));
+                unresponsive.is_some_and(|unresponsive| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&unresponsive))
+                    && !failed_over.contains_key(node)
+            };
+            let hanging: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(hangs).collect();
+            failed_over.extend(hanging.iter().map(|node| (*node, now)));
+            join_all(hanging.into_iter().map(|node| self.take_over(node))).await;
+        }
+    }
+
+    async fn watch_connections(&self) {
+        loop {
+            self.peers.contact_lost().await;
+            let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
+            let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.has_contact(*node));
+            join_all(unresponsive.map(|node| self.take_over_if_dead(node))).await;
+        }
+    }
+
+    /// Takes over the groups that a node led, if it is dead.
+    async fn take_over_if_dead(&self, node: NodeId) {
+        if self.is_dead(node).await {
+            self.take_over(node).await;
+        }
+    }
+
+    async fn take_over(&self, node: NodeId) {
+        let led = |group: &Group| group.leader().filter(|(_, on)| *on == node).map(|(replica, _)| replica);
+        let leaderless: Vec<(Group, ReplicaId)> =
+            self.host.groups().into_iter().filter_map(|group| led(&group).map(|leader| (group, leader))).collect();
+        if leaderless.is_empty() {
+            return;
+        }
+        tracing::info!(%node, groups = leaderless.len(), "node is unreachable, taking over leadership of its groups");
+        join_all(leaderless.into_iter().map(|(group, leader)| campaign(group, leader))).await;
+    }
+
+    async fn is_dead(&self, node: NodeId) -> bool {
+        let Some(address) = self.peers.address(node) else { return false };
+        for pause in RECONNECT_DELAYS {
+            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await {
+                Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => return true,
+                Ok(Ok(_)) => tokio::time::sleep(pause).await,
+                _ => return false,
+            }
+        }
+        false
+    }
+}
+
+/// Stands for election in a group whose leader is dead, when it is this replica's turn.
+async fn campaign(group: Group, dead: ReplicaId) {
+    let voters = group.members().voters;
+    let Some(turn) = voters.into_keys().filter(|id| *id != dead).position(|id| id == group.replica()) else { return };
+    tokio::time::sleep(CAMPAIGN_STAGGER * turn as u32).await;
+    if group.leader().is_some_and(|(leader, _)| leader == dead)
+        && let Err(e) = group.force_election().await
+    {
+        tracing::debug!(group = group.id().0, error = %e, "cannot start an election");
+    }
+}

@@ -1,0 +1,292 @@
+//! Cluster membership at start-up: a node bootstraps a cluster, joins one, or resumes as a member.
+//!
+//! *Terms:* the *identity* is the node's cluster, id and meta replica, stored in the data directory.
+//!
+//! *Flow:*
+//! 1. `identify` reads the identity, or joins a cluster to obtain one.
+//! 2. `start_meta` starts the local meta replica.
+//! 3. A node without an identity runs `bootstrap_cluster` and `persist_identity`.
+//! 4. `wait_until_member` waits for the node to appear in meta's state.
+//!
+//! *Invariants:* a joining node's id is on disk before any of its replicas exists. A restarting member needs no other
+//! node to start, because its state is in its log.
+//!
+//! *Not here:* replicas of shards (`node::replicas`).
+
+use std::collections::BTreeMap;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use tokio::net::TcpListener;
+use tonic::transport::server::{Router, TcpIncoming};
+
+use super::announce::REJOIN_HINT;
+use super::bootstrap::{self, JoinList};
+use super::bucket;
+use super::identity::NodeIdentity;
+use super::{PermanentFailure, joining};
+use crate::config::Config;
+use crate::env::{Clock, Rng, SystemRng};
+use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
+use crate::model::NodeId;
+use crate::peers::tls::Tls;
+use crate::peers::{self, Peers};
+use crate::proto::v1::JoinRequest;
+use crate::raft::{Bootstrap, Group, Host, ReplicaId};
+use crate::store::{self, Bucket, Tables};
+
+/// The id of the node that bootstraps a cluster.
+const FIRST_NODE_ID: NodeId = NodeId(1);
+/// Directory of the log and the snapshots, in the data directory.
+pub const RAFT_DIR: &str = "raft";
+/// How often a joining node logs that it is still waiting.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The bound gRPC socket and its advertised address.
+pub struct GrpcSocket {
+    listener: TcpListener,
+    /// Authenticates connecting nodes.
+    tls: Option<Tls>,
+    /// The address advertised to other nodes.
+    pub address: String,
+}
+
+impl GrpcSocket {
+    /// Binds the gRPC socket.
+    pub async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
+        let listener = TcpListener::bind(config.grpc).await;
+        let listener = listener.with_context(|| format!("listen on {} (setting grpc)", config.grpc))?;
+        let bound = listener.local_addr()?;
+        let address = match config.grpc_advertise.as_str() {
+            "" if bound.ip().is_unspecified() && !config.join.is_empty() => {
+                return Err(anyhow!(
+                    "setting grpc_advertise: other nodes cannot reach {bound}, set a routable address"
+                ));
+            }
+            "" => bound.to_string(),
+            advertised => advertised.to_owned(),
+        };
+        Ok(Self { listener, tls, address })
+    }
+
+    /// Duplicates the socket for a temporary server that stops before the main one starts.
+    pub fn try_clone(&self) -> std::io::Result<Self> {
+        let listener = TcpListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
+        Ok(Self { listener, tls: self.tls.clone(), address: self.address.clone() })
+    }
+
+    /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
+    pub async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
+        let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
+        // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
+        let never = std::future::pending::<()>;
+        match (self.tls, is_temporary) {
+            (None, false) => server.serve_with_incoming(incoming).await,
+            (None, true) => server.serve_with_incoming_shutdown(incoming, never()).await,
+            (Some(tls), false) => server.serve_with_incoming(tls.incoming(incoming)).await,
+            (Some(tls), true) => server.serve_with_incoming_shutdown(tls.incoming(incoming), never()).await,
+        }
+    }
+}
+
+/// Returns this node's identity, joining the configured cluster first if necessary. `None` means that this node must
+/// bootstrap a cluster.
+pub async fn identify(config: &Config, peers: &Peers, socket: &GrpcSocket) -> anyhow::Result<Option<NodeIdentity>> {
+    let known = NodeIdentity::read(&config.data_dir)?;
+    let join_list = JoinList::parse(&config.join, &socket.address);
+    let provisional = match known {
+        Some(known) if known.is_member() => return Ok(Some(known)),
+        Some(provisional) => provisional,
+        None if join_list.is_empty() => return Ok(None),
+        // A joining node gets its id before it has a log, so this node was interrupted while bootstrapping.
+        None if join_list.is_first() && config.data_dir.join(RAFT_DIR).exists() => return Ok(None),
+        None => {
+            // Persist the replica id before sending it, so the cluster recognises a retry after a lost response.
+            let replica = ReplicaId(SystemRng.next_u64().max(1));
+            let provisional = NodeIdentity::new(String::new(), NodeId(0), replica, config.bucket.clone());
+            provisional.write(&config.data_dir)?;
+            provisional
+        }
+    };
+    if join_list.is_empty() {
+        return Err(anyhow!("setting join: required, because this node has already started to join a cluster"));
+    }
+    let mut request = request(config, &socket.address);
+    request.meta_replica = provisional.meta_replica()?.0;
+    request.join.clone_from(&join_list.all);
+    let joined = match join_list.is_first() {
+        true => bootstrap::join_or_await_bootstrap(peers, socket, &join_list, &request).await?,
+        false => Some(joining::join(peers, &join_list.others, &request).await?),
+    };
+    let Some(joined) = joined else {
+        NodeIdentity::remove(&config.data_dir)?;
+        return Ok(None);
+    };
+    joined.identity.write(&config.data_dir)?;
+    for (node, address) in joined.nodes {
+        peers.set_address(node, Some(address));
+    }
+    tracing::info!(node = joined.identity.node, cluster = joined.identity.cluster, "joined a cluster");
+    Ok(Some(joined.identity))
+}
+
+/// Builds the join request that describes this node.
+pub fn request(config: &Config, address: &str) -> JoinRequest {
+    JoinRequest {
+        name: config.node_name.clone(),
+        zone: config.zone.clone(),
+        grpc_address: address.to_owned(),
+        http_address: config.http.to_string(),
+        bucket: config.bucket.clone(),
+        version: protocol::announced_version(),
+        ..JoinRequest::default()
+    }
+}
+
+/// The node's id before its log is opened.
+pub fn node_of(identity: Option<&NodeIdentity>) -> NodeId {
+    identity.map_or(FIRST_NODE_ID, NodeIdentity::node)
+}
+
+/// Starts the local meta replica.
+pub async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> anyhow::Result<(Group, Views)> {
+    let (machine, views) = meta::MetaMachine::new();
+    let replica = identity.map(NodeIdentity::meta_replica).transpose()?;
+    let bootstrap = match (replica, host.stored_replica(META)) {
+        (None, _) => Bootstrap::SingleVoter,
+        (Some(replica), None) => Bootstrap::Joining { replica },
+        (Some(replica), Some(stored)) if replica == stored => Bootstrap::Resume,
+        // The replica would wait for ever, because no leader has it as a member.
+        _ => bail!("the log in the data directory belongs to another node: start with an empty data directory"),
+    };
+    let group = host.start_group(META, Box::new(machine), bootstrap).await.context("start meta")?;
+    Ok((group, views))
+}
+
+/// Bootstraps a single-node cluster with the tables already in the bucket. Does nothing if the cluster exists.
+pub async fn bootstrap_cluster(
+    config: &Config,
+    socket: &GrpcSocket,
+    meta: &Group,
+    views: &Views,
+    tables: &Tables,
+) -> anyhow::Result<()> {
+    if views.current().cluster.is_some() {
+        return Ok(());
+    }
+    let restored = match rebuild::restore(tables).await {
+        // An operator must investigate first.
+        Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
+        restored => restored.context("look for tables in the bucket")?,
+    };
+    let found = restored.tables.len();
+    let node = meta::Node {
+        id: FIRST_NODE_ID,
+        name: config.node_name.clone(),
+        zone: config.zone.clone(),
+        grpc: socket.address.clone(),
+        http: config.http.to_string(),
+        version: protocol::announced_version(),
+        meta_replica: Some(meta.replica()),
+        ..meta::Node::default()
+    };
+    let init = Init {
+        cluster: ClusterId(uuid::Uuid::new_v4()),
+        node,
+        bucket: config.bucket.clone(),
+        replication: config.replication,
+        shards: config.shards,
+        shard_replicas: (0..config.shards).map(|_| ReplicaId(SystemRng.next_u64().max(1))).collect(),
+        epoch: restored.epoch,
+        tables: restored.tables,
+    };
+    let applied = meta.propose(Command::Init(init).encode()).await.context("create the cluster")?;
+    match MetaReply::decode(&applied.reply)? {
+        MetaReply::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
+        _ => {
+            tracing::info!(shards = config.shards, tables = found, "created a single-node cluster");
+            Ok(())
+        }
+    }
+}
+
+/// Claims the bucket, then writes the identity of a node that bootstrapped its cluster, now or in an earlier release.
+pub async fn persist_identity(
+    config: &Config,
+    bucket: &Bucket,
+    meta: &Group,
+    views: &Views,
+) -> anyhow::Result<NodeIdentity> {
+    let state = views.current();
+    let cluster = state.cluster.context("BUG: a cluster without an id")?.to_string();
+    bucket::verify_owner(bucket, &cluster, true).await?;
+    let url = if state.bucket.is_empty() { config.bucket.clone() } else { state.bucket.clone() };
+    let me = NodeIdentity::new(cluster, FIRST_NODE_ID, meta.replica(), url);
+    me.write(&config.data_dir)?;
+    Ok(me)
+}
+
+/// Sets the identity that this node presents to its peers.
+pub fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
+    peers.identify(peers::Identity { cluster: me.cluster.clone(), node: me.node() });
+}
+
+/// Waits until this node appears in its local view of meta.
+pub async fn wait_until_member(meta: &meta::Client, me: &NodeIdentity, clock: &Arc<dyn Clock>) -> anyhow::Result<()> {
+    let mut views = meta.views.clone();
+    let mut logged_at = clock.monotonic();
+    loop {
+        let state = views.current();
+        if state.nodes.contains_key(&me.node()) {
+            return Ok(());
+        }
+        // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
+        if state.next_node > me.node().0 {
+            let why =
+                format!("the cluster does not take this node back: node {} was removed. {REJOIN_HINT}", me.node());
+            return Err(PermanentFailure(why).into());
+        }
+        if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
+            logged_at = clock.monotonic();
+            tracing::info!("waiting for the cluster's state from its leader");
+        }
+        if let Ok(None) = tokio::time::timeout(WAIT_LOG_INTERVAL, views.changed()).await {
+            return Err(anyhow!("meta stopped"));
+        }
+    }
+}
+
+/// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
+/// the removal and transfer leadership. An address announced directly is kept until meta's record of it changes: if all
+/// nodes have moved, meta's addresses are outdated.
+pub async fn sync_addresses(peers: Peers, mut views: Views) {
+    let mut known = BTreeMap::new();
+    loop {
+        for node in views.current().nodes.values() {
+            if known.insert(node.id, node.grpc.clone()).as_ref() != Some(&node.grpc) {
+                peers.set_address(node.id, Some(node.grpc.clone()).filter(|address| !address.is_empty()));
+            }
+        }
+        if views.changed().await.is_none() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_joining_node_must_advertise_a_reachable_address() {
+        let mut config = Config { grpc: "0.0.0.0:0".parse().unwrap(), ..Config::default() };
+        assert!(GrpcSocket::open(&config, None).await.unwrap().address.starts_with("0.0.0.0:"), "fine without join");
+        config.join = "n0:9095".to_owned();
+        let error = GrpcSocket::open(&config, None).await.err().unwrap().to_string();
+        assert!(error.starts_with("setting grpc_advertise: other nodes cannot reach 0.0.0.0:"), "{error}");
+        config.grpc_advertise = "n1:9095".to_owned();
+        assert_eq!(GrpcSocket::open(&config, None).await.unwrap().address, "n1:9095");
+    }
+}

@@ -1,0 +1,115 @@
+//! Compresses large requests: log entries for followers and sections for leaders.
+//!
+//! *Invariants:* compression is lossless. A length above the message size limit is rejected before allocating.
+//!
+//! *Not here:* rows with labels, which the sender compresses once for all attempts (`ingest::forward::rows`).
+
+use bytes::Bytes;
+use snap::raw::{Decoder, Encoder, decompress_len};
+
+use super::MESSAGE_BYTES;
+use crate::proto::v1::question::What;
+
+/// Payloads up to this size fit in one packet and are not compressed.
+const COMPRESSION_THRESHOLD: usize = 1024;
+
+/// Compresses a request's payload if that saves more than an eighth.
+pub(super) fn compress_request(mut kind: What) -> What {
+    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
+        && part.len() > COMPRESSION_THRESHOLD
+        // If compression fails, the payload is sent uncompressed.
+        && let Ok(packed) = Encoder::new().compress_vec(part)
+        && packed.len() < part.len() / 8 * 7
+    {
+        *uncompressed = part.len() as u64;
+        *part = packed.into();
+    }
+    kind
+}
+
+/// Decompresses a request's payload, if it is compressed.
+pub fn decompress_request(mut kind: What) -> Result<What, String> {
+    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
+        && *uncompressed > 0
+    {
+        let length = decompress_len(part).map_err(|e| e.to_string())?;
+        if length as u64 != *uncompressed || length > MESSAGE_BYTES {
+            return Err(format!("decompressed size is {length}, should be {uncompressed} and at most {MESSAGE_BYTES}"));
+        }
+        *part = Decoder::new().decompress_vec(part).map_err(|e| e.to_string())?.into();
+        *uncompressed = 0;
+    }
+    Ok(kind)
+}
+
+/// Returns a request's compressible payload and the field for its uncompressed length.
+fn compressible_payload(kind: &mut What) -> Option<(&mut Bytes, &mut u64)> {
+    match kind {
+        What::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
+        What::Append(request) if !request.section.is_empty() => {
+            Some((&mut request.section, &mut request.uncompressed_bytes))
+        }
+        What::Append(_) | What::Standings(_) | What::Room(_) | What::Retention(_) | What::Rates(_) | What::Flush(_) => {
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::v1::{AppendRequest, RaftMessage, StandingsRequest};
+
+    fn raft(body: Vec<u8>) -> What {
+        What::Raft(RaftMessage { group: 3, to: 9, body: body.into(), uncompressed_bytes: 0 })
+    }
+
+    /// Small integer sample values, encoded as in the log.
+    fn values() -> Vec<u8> {
+        (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
+    }
+
+    fn part(kind: &What) -> (Bytes, u64) {
+        let mut kind = kind.clone();
+        let (part, uncompressed) = compressible_payload(&mut kind).unwrap();
+        (part.clone(), *uncompressed)
+    }
+
+    #[test]
+    fn large_requests_are_compressed_and_round_trip() {
+        let append = AppendRequest { group: 7, shards: 12, section: values().into(), ..AppendRequest::default() };
+        for kind in [raft(values()), What::Append(append)] {
+            let packed = compress_request(kind.clone());
+            let (bytes, uncompressed) = part(&packed);
+            assert!(bytes.len() * 3 < values().len(), "{}", bytes.len());
+            assert_eq!(uncompressed, values().len() as u64);
+            assert_eq!(decompress_request(packed).unwrap(), kind);
+        }
+    }
+
+    #[test]
+    fn small_or_incompressible_requests_are_unchanged() {
+        let rows = AppendRequest { rows: values().into(), uncompressed_bytes: 5, ..AppendRequest::default() };
+        let noise: Vec<u8> =
+            (0..1000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
+        let standings = What::Standings(StandingsRequest { groups: vec![1; 9000] });
+        for kind in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), What::Append(rows), standings] {
+            assert_eq!(compress_request(kind.clone()), kind);
+            assert_eq!(decompress_request(kind.clone()).unwrap(), kind);
+        }
+    }
+
+    #[test]
+    fn wrong_lengths_are_rejected_before_allocating() {
+        let What::Raft(good) = compress_request(raft(values())) else { unreachable!() };
+        let wrong = |body: Bytes, uncompressed_bytes| {
+            decompress_request(What::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
+        };
+        assert!(wrong(good.body.clone(), 7).unwrap_err().contains("should be 7"));
+        assert!(wrong(good.body.slice(..99), good.uncompressed_bytes).is_err());
+        assert!(wrong(Bytes::new(), 5).is_err());
+        // The header claims a length of 4 GiB minus one byte.
+        let huge = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0]);
+        assert!(wrong(huge, u64::from(u32::MAX)).unwrap_err().contains("at most"));
+    }
+}

@@ -1,0 +1,281 @@
+//! Streaming aggregations, which consume one series at a time: `sum avg min max count group stddev stdvar`.
+//!
+//! *Invariants:*
+//! - A group's samples are added in an order that depends only on labels (read order for stored series), so a sum does
+//!   not depend on which other series are in the range. The exception is a variance over computed series, which uses
+//!   input order.
+//! - Sums are compensated, as in Prometheus.
+//! - A group stores a few numbers per step, and no series.
+//! - Each storage partition has its own cells, merged in partition order at the end, so a sum is the same whichever
+//!   cluster node computes which partition.
+//!
+//! *Not here:* the accumulators (`aggregation::cells`), remote partial results (`aggregation::partial`), aggregations that need all series of a
+//! group at once (`aggregation::select_k`).
+
+use std::sync::Arc;
+
+use super::cells::Cells;
+use super::histogram_cell::HistogramCell;
+use super::partial::Row;
+use crate::model::Labels;
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::column::{Column, Series};
+use crate::promql::exec::control::Budget;
+use crate::promql::exec::error::Error;
+use crate::promql::exec::labels::{KeyIndex, KeyLabels};
+use crate::promql::functions::window::{ABSENT, is_absent};
+use crate::promql::operator::AggregateOp;
+use crate::promql::position::Span;
+
+/// The group labels of an aggregation.
+pub fn key_labels(grouping: &[Arc<str>], without: bool) -> KeyLabels {
+    if without { KeyLabels::all_but(grouping) } else { KeyLabels::only(grouping) }
+}
+
+/// The state of a running aggregation.
+pub struct Aggregation {
+    op: AggregateOp,
+    keys: KeyLabels,
+    steps: usize,
+    span: Span,
+    index: KeyIndex,
+    groups: Vec<Group>,
+    /// The aggregation's own annotations, emitted after those of its input.
+    notes: Annotations,
+    buf: String,
+    /// Each group's first series in label order. Only stored when mergeable, because remote series have no rank.
+    firsts: Option<Vec<Labels>>,
+}
+
+/// The rank and partition of a series.
+#[derive(Debug, Clone, Copy)]
+pub struct Place {
+    /// Position in label order.
+    pub rank: u32,
+    /// The storage partition that holds the series.
+    pub partition: u32,
+}
+
+struct Group {
+    labels: Labels,
+    dropped: bool,
+    /// Lowest rank among the group's series.
+    first: u32,
+    /// Cells in ascending partition order. Order-independent operators use only partition 0.
+    parts: Vec<(u32, Cells)>,
+    /// Index of the most recently used entry of `parts`.
+    last: usize,
+    /// Per-step sums or means of native histograms; empty until the first histogram arrives.
+    histograms: Vec<Option<Box<HistogramCell>>>,
+}
+
+impl Aggregation {
+    /// Creates an empty aggregation; `span` locates its input in the query.
+    pub fn new(op: AggregateOp, keys: KeyLabels, steps: usize, span: Span) -> Self {
+        Self {
+            op,
+            keys,
+            steps,
+            span,
+            index: KeyIndex::default(),
+            groups: Vec::new(),
+            notes: Annotations::default(),
+            buf: String::new(),
+            firsts: None,
+        }
+    }
+
+    /// Enables merging with partial results of other partitions. A mergeable aggregation rejects native histograms.
+    pub fn mergeable(self) -> Self {
+        Self { firsts: Some(Vec::new()), ..self }
+    }
+
+    pub fn is_mergeable(&self) -> bool {
+        self.firsts.is_some()
+    }
+
+    /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
+    /// absent.
+    pub fn push(&mut self, series: &Series, place: Place, nameless: bool, budget: &mut Budget) -> Result<(), Error> {
+        let rank = place.rank;
+        self.keys.write(&mut self.buf, &series.labels, nameless);
+        let (n, new) = self.index.number(&self.buf, budget)?;
+        if new {
+            let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
+            budget.hold(0, size_of::<Group>() + labels.heap_bytes())?;
+            self.groups.push(Group::new(labels, rank));
+            if let Some(firsts) = &mut self.firsts {
+                firsts.push(series.labels.clone());
+            }
+        }
+        let group = &mut self.groups[n];
+        group.dropped |= series.dropped;
+        if rank < group.first {
+            group.first = rank;
+            if let Some(firsts) = &mut self.firsts {
+                firsts[n] = series.labels.clone();
+            }
+        }
+        if self.firsts.is_some() && !series.column.histograms.is_empty() {
+            return Err(Error::NotMergeable("native histograms are aggregated"));
+        }
+        let partition = if self.op.depends_on_order() { place.partition } else { 0 };
+        group.cells(partition, self.op, self.steps, budget)?.push(&series.column.values);
+        if !series.column.histograms.is_empty() {
+            let metric = if nameless { "" } else { series.labels.metric() };
+            let grown = group.push_histograms(self.op, &series.column, (self.span, metric), &mut self.notes);
+            budget.hold(0, grown)?;
+        }
+        Ok(())
+    }
+
+    /// Whether series order affects at most the last bit of the result. Variances can differ by several digits, so they
+    /// consume series in input order, as in Prometheus.
+    pub fn is_compensated(&self) -> bool {
+        !matches!(self.op, AggregateOp::Stddev | AggregateOp::Stdvar)
+    }
+
+    /// Merges a row of a remote partial result. Its cells have already been charged.
+    pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
+        let firsts = self.firsts.get_or_insert_default();
+        let (n, new) = self.index.number(row.labels.canonical(), budget)?;
+        if new {
+            budget.hold(0, size_of::<Group>())?;
+            self.groups.push(Group::new(row.labels, u32::MAX));
+            firsts.push(row.first);
+        } else if row.first < firsts[n] {
+            firsts[n] = row.first;
+        }
+        let group = &mut self.groups[n];
+        group.dropped |= row.dropped;
+        match group.parts.binary_search_by_key(&row.partition, |(partition, _)| *partition) {
+            Err(at) => group.parts.insert(at, (row.partition, row.cells)),
+            Ok(at) if !self.op.depends_on_order() => group.parts[at].1.merge(&row.cells),
+            Ok(_) => return Err(Error::NotMergeable("a partition was received twice")),
+        }
+        Ok(())
+    }
+
+    /// Converts the state into one row per group and partition, for sending to another cluster node.
+    pub fn into_rows(self) -> Vec<Row> {
+        let firsts = self.firsts.unwrap_or_default();
+        let mut rows = Vec::with_capacity(self.groups.len());
+        for (group, first) in self.groups.into_iter().zip(firsts) {
+            let Group { labels, dropped, parts, .. } = group;
+            rows.extend(parts.into_iter().map(|(partition, cells)| {
+                let (labels, first) = (labels.clone(), first.clone());
+                Row { labels, first, dropped, partition, cells }
+            }));
+        }
+        rows
+    }
+
+    /// Returns one series per group, sorted by the labels of each group's first input series.
+    pub fn finish(mut self, notes: &mut Annotations) -> Vec<Series> {
+        match self.firsts.take() {
+            None => self.groups.sort_by_key(|g| g.first),
+            Some(firsts) => {
+                let mut ordered: Vec<(Labels, Group)> = firsts.into_iter().zip(self.groups).collect();
+                ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
+                self.groups = ordered.into_iter().map(|(_, group)| group).collect();
+            }
+        }
+        let (op, span) = (self.op, self.span);
+        notes.merge(self.notes);
+        let mut out = Vec::with_capacity(self.groups.len());
+        for mut group in self.groups {
+            let values = group.take_cells().finish(op == AggregateOp::Stddev);
+            let mut column = Column { values, histograms: Vec::new() };
+            for (step, cell) in group.histograms.into_iter().enumerate() {
+                let Some(cell) = cell else { continue };
+                let floats = !is_absent(std::mem::replace(&mut column.values[step], ABSENT));
+                if let Some(h) = cell.finish(floats, span, notes) {
+                    column.histograms.push((step as u32, Arc::new(h)));
+                }
+            }
+            if !column.is_empty() {
+                out.push(Series { labels: std::mem::take(&mut group.labels), dropped: group.dropped, column });
+            }
+        }
+        out
+    }
+}
+
+impl Group {
+    fn new(labels: Labels, first: u32) -> Self {
+        Self { labels, dropped: false, first, parts: Vec::new(), last: 0, histograms: Vec::new() }
+    }
+
+    /// Returns a partition's cells, creating them if needed.
+    #[inline(always)]
+    fn cells(
+        &mut self,
+        partition: u32,
+        op: AggregateOp,
+        steps: usize,
+        budget: &mut Budget,
+    ) -> Result<&mut Cells, Error> {
+        if self.parts.get(self.last).is_none_or(|(of, _)| *of != partition) {
+            self.last = match self.parts.binary_search_by_key(&partition, |(of, _)| *of) {
+                Ok(at) => at,
+                Err(at) => {
+                    budget.hold(0, size_of::<(u32, Cells)>() + steps * Cells::bytes_per_step(op))?;
+                    self.parts.insert(at, (partition, Cells::new(op, steps)));
+                    at
+                }
+            };
+        }
+        Ok(&mut self.parts[self.last].1)
+    }
+
+    /// Merges the cells of all partitions.
+    fn take_cells(&mut self) -> Cells {
+        let mut parts = std::mem::take(&mut self.parts).into_iter().map(|(_, cells)| cells);
+        let first = parts.next().unwrap_or_else(|| unreachable!("BUG: a group without a series"));
+        parts.fold(first, |mut all, part| {
+            all.merge(&part);
+            all
+        })
+    }
+
+    /// Adds the histograms of a series; returns the number of additional bytes held.
+    fn push_histograms(
+        &mut self,
+        op: AggregateOp,
+        column: &Column,
+        (span, metric): (Span, &str),
+        notes: &mut Annotations,
+    ) -> usize {
+        let mut grown = 0;
+        let Some((_, cells)) = self.parts.get_mut(self.last) else { return 0 };
+        match (cells, op) {
+            (Cells::Count(count), _) => {
+                for (step, _) in &column.histograms {
+                    let slot = &mut count[*step as usize];
+                    *slot = if is_absent(*slot) { 1.0 } else { *slot + 1.0 };
+                }
+            }
+            (Cells::Group(group), _) => column.histograms.iter().for_each(|(step, _)| group[*step as usize] = 1.0),
+            (_, AggregateOp::Sum | AggregateOp::Avg) => {
+                if self.histograms.is_empty() {
+                    grown += column.values.len() * size_of::<Option<Box<HistogramCell>>>();
+                    self.histograms.resize_with(column.values.len(), || None);
+                }
+                for (step, h) in &column.histograms {
+                    let floats = self.parts.iter().any(|(_, cells)| cells.has(*step as usize));
+                    match &mut self.histograms[*step as usize] {
+                        Some(cell) => cell.push(h, floats, (span, metric), notes),
+                        slot if floats => *slot = Some(Box::new(HistogramCell::behind_floats())),
+                        slot => {
+                            *slot = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
+                            // Indexes plus compensated counts need 2.5 times the memory of plain counts.
+                            grown += 3 * h.heap_bytes();
+                        }
+                    }
+                }
+            }
+            _ => notes.info(span, format!("ignored histogram in {op} aggregation")),
+        }
+        grown
+    }
+}

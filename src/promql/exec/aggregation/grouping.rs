@@ -1,0 +1,162 @@
+//! Evaluates aggregation nodes: feeds them local series and merges remote partial results.
+//!
+//! *Invariants:* the result and annotations do not depend on which cluster node computed which partition. Where that
+//! cannot be guaranteed, evaluation fails with `NotMergeable`:
+//! - metric names are dropped that could have distinguished series;
+//! - the same annotation would have two positions;
+//! - native histograms are aggregated.
+//!
+//! *Not here:* the accumulators (`aggregation::aggregate`), which aggregations can be distributed (`plan::fragment`).
+
+use super::aggregate::{Aggregation, Place, key_labels};
+use super::partial::{End, Partial};
+use super::select_k::{SelectK, count_values};
+use crate::model::labels::quote_bytes;
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::column::Value;
+use crate::promql::exec::error::Error;
+use crate::promql::exec::evaluate::Evaluation;
+use crate::promql::exec::work::NameRemoval;
+use crate::promql::operator::AggregateOp;
+use crate::promql::plan::{Fragment, NodeId, Op};
+
+/// Reasons why partial results cannot be merged.
+const MIXED_METRIC_NAMES: &str = "series of different metrics lose their names";
+const AMBIGUOUS_ANNOTATIONS: &str = "an annotation has two positions, or there are too many annotations";
+
+impl Evaluation<'_> {
+    /// Evaluates an aggregation node.
+    pub(crate) fn aggregate(&mut self, id: NodeId) -> Result<Value, Error> {
+        let plan = self.plan;
+        let node = plan.node(id);
+        let Op::Aggregate { op, input, param, grouping, without } = &node.op else {
+            return Err(Error::query("BUG: not an aggregation"));
+        };
+        let (steps, input_span) = (node.grid.len(), plan.span(*input));
+        let mut keys = key_labels(grouping, *without);
+        match (op, param) {
+            (AggregateOp::CountValues, Some(param)) => {
+                let Value::Text(label) = self.take(*param)? else {
+                    return Err(Error::query("BUG: the label of count_values is not a string"));
+                };
+                let label = label_name(&label)?;
+                if !without {
+                    let mut names = grouping.clone();
+                    names.push(label.as_str().into());
+                    keys = key_labels(&names, false);
+                }
+                let input = self.vector(*input)?;
+                Ok(Value::Vector(count_values(&input.series, &label, &keys, steps, &mut self.budget)?.into()))
+            }
+            (op, Some(param)) => {
+                let param_span = plan.span(*param);
+                let param = &self.scalar(*param)?;
+                let instant = node.grid.start == node.grid.end;
+                let (op, keys, span) = (*op, &keys, node.span);
+                let select = SelectK { op, keys, param, param_span, input_span, span, steps, instant };
+                let input = self.vector(*input)?;
+                let (chosen, tied) = select.eval(input.series, &mut self.notes, &mut self.budget)?;
+                self.entangled |= tied;
+                Ok(Value::Vector(chosen))
+            }
+            (op, None) => {
+                let mut aggregation = Aggregation::new(*op, keys, steps, input_span);
+                match self.partials.remove(&id) {
+                    Some(remote) => aggregation = self.merge(*input, aggregation.mergeable(), remote)?,
+                    None => drop(self.feed(*input, &mut aggregation)?),
+                }
+                Ok(Value::Vector(aggregation.finish(&mut self.notes).into()))
+            }
+        }
+    }
+
+    /// Feeds a node's series to an aggregation. If the aggregation is mergeable and names are dropped, all series must
+    /// have the same metric name, which is returned.
+    fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
+        let mut pipeline = self.pipeline(input)?;
+        let at_once = self.removal == NameRemoval::AtOnce;
+        let mut metric = None;
+        if at_once && aggregation.is_mergeable() && pipeline.drops_names() {
+            if pipeline.mixes_names() {
+                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
+            }
+            metric = pipeline.metric().map(Box::from);
+        } else if at_once && self.may_collide(&pipeline) {
+            // Label collisions can only be resolved once all series are collected.
+            let all = pipeline.collect_at_once(&mut self.context())?;
+            for (rank, series) in (0u32..).zip(&all) {
+                self.budget.check()?;
+                aggregation.push(series, Place { rank, partition: 0 }, false, &mut self.budget)?;
+            }
+            return Ok(None);
+        }
+        // Only the group labels survive, so there is no need to strip the name from each series.
+        pipeline.delay_removal();
+        if aggregation.is_compensated() {
+            pipeline.order_by_labels();
+        }
+        let partitions = pipeline.partitions();
+        self.budget.hold(0, partitions.heap_bytes())?;
+        pipeline.run(&mut self.context(), |series, rank, budget| {
+            let nameless = at_once && series.dropped;
+            series.dropped &= !at_once;
+            let partition = partitions.of(rank);
+            aggregation.push(series, Place { rank, partition }, nameless, budget)
+        })?;
+        Ok(metric)
+    }
+
+    /// Aggregates the local series and merges in the remote partial results.
+    fn merge(&mut self, input: NodeId, mut local: Aggregation, remote: Vec<Partial>) -> Result<Aggregation, Error> {
+        let before = std::mem::take(&mut self.notes);
+        let mut metric = self.feed(input, &mut local)?;
+        let mut merged_notes = std::mem::replace(&mut self.notes, before);
+        for Partial { rows, end } in remote {
+            if end.metric.is_some() && metric.is_some() && end.metric != metric {
+                return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
+            }
+            metric = metric.or(end.metric);
+            if !merged_notes.agrees(&end.notes) {
+                return Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS));
+            }
+            merged_notes.merge(end.notes);
+            self.budget.samples_read += end.samples_read;
+            for row in rows {
+                local.absorb(row, &mut self.budget)?;
+            }
+        }
+        self.notes.merge(merged_notes);
+        if self.notes.is_whole() { Ok(local) } else { Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS)) }
+    }
+
+    /// Evaluates a fragment over the local series.
+    pub(crate) fn partial(&mut self, fragment: &Fragment) -> Result<Partial, Error> {
+        let plan = self.plan;
+        let Op::Aggregate { op, input, param: None, grouping, without } = &plan.node(fragment.node).op else {
+            return Err(Error::query("BUG: a fragment is not a mergeable aggregation"));
+        };
+        for id in (fragment.begin.0..fragment.node.0).map(NodeId) {
+            if !plan.node(id).streamed {
+                self.step(id)?;
+            }
+        }
+        // Discard annotations of scalar operands: the requesting node evaluates those too.
+        self.notes = Annotations::default();
+        let read_before = self.budget.samples_read;
+        let (steps, keys) = (plan.node(fragment.node).grid.len(), key_labels(grouping, *without));
+        let mut aggregation = Aggregation::new(*op, keys, steps, plan.span(*input)).mergeable();
+        let metric = self.feed(*input, &mut aggregation)?;
+        let notes = std::mem::take(&mut self.notes);
+        let samples_read = self.budget.samples_read - read_before;
+        let end = End { metric, samples_read, series_read: 0, notes };
+        Ok(Partial { rows: aggregation.into_rows(), end })
+    }
+}
+
+/// Validates the label name parameter of `count_values`.
+fn label_name(bytes: &[u8]) -> Result<String, Error> {
+    match std::str::from_utf8(bytes) {
+        Ok(name) if !name.is_empty() => Ok(name.to_owned()),
+        _ => Err(Error::query(format!("invalid label name {}", quote_bytes(bytes)))),
+    }
+}

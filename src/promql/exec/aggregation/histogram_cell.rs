@@ -1,0 +1,78 @@
+//! The sum or mean of native histograms on one step of a group.
+//!
+//! *Invariants:* exponential and custom buckets cannot be combined, nor can floats and histograms. Such a step yields a
+//! warning and no result. Histograms that follow floats are not inspected, and vice versa.
+
+use crate::model::Histogram;
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::histogram_notes as wording;
+use crate::promql::functions::histogram_range::HintsSeen;
+use crate::promql::histogram::{Accumulator, Compensated, Mean};
+use crate::promql::position::Span;
+
+/// A running sum or mean.
+pub struct HistogramCell {
+    total: Total,
+    hints: HintsSeen,
+}
+
+enum Total {
+    Sum(Accumulator<Compensated>),
+    Mean(Mean),
+    /// Exponential and custom buckets were mixed; `with_floats` is set if floats had been added by then.
+    Incompatible {
+        with_floats: bool,
+    },
+    /// Floats came first.
+    AfterFloats,
+}
+
+impl HistogramCell {
+    /// Starts a mean if `mean`, otherwise a sum, from the first histogram.
+    pub fn new(mean: bool, h: &Histogram) -> Self {
+        let total = if mean { Total::Mean(Mean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
+        let mut hints = HintsSeen::default();
+        hints.see(h.reset_hint);
+        Self { total, hints }
+    }
+
+    /// Creates the cell for a step that already has floats.
+    pub fn behind_floats() -> Self {
+        Self { total: Total::AfterFloats, hints: HintsSeen::default() }
+    }
+
+    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `floats` is set if the step has floats.
+    pub fn push(&mut self, h: &Histogram, floats: bool, (span, metric): (Span, &str), notes: &mut Annotations) {
+        let added = match &mut self.total {
+            Total::Sum(sum) => sum.add(h, 1.0),
+            Total::Mean(mean) => mean.push(h),
+            Total::Incompatible { .. } | Total::AfterFloats => return,
+        };
+        self.hints.see(h.reset_hint);
+        match added {
+            Ok(added) if added.bounds_reconciled => notes.info(span, wording::reconciled_bounds("aggregation")),
+            Ok(_) => {}
+            Err(_) => {
+                notes.warning(span, wording::mixed_schemas(metric));
+                self.total = Total::Incompatible { with_floats: floats };
+            }
+        }
+    }
+
+    /// Returns the sum or mean; `floats` is set if the step has floats.
+    pub fn finish(self, floats: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
+        if floats && !matches!(self.total, Total::Incompatible { with_floats: false }) {
+            notes.warning(span, "encountered a mix of histograms and floats for aggregation");
+            return None;
+        }
+        let out = match self.total {
+            Total::Sum(sum) => sum.finish(),
+            Total::Mean(mean) => mean.finish(),
+            Total::Incompatible { .. } | Total::AfterFloats => return None,
+        };
+        if self.hints.conflict() {
+            notes.warning(span, wording::conflicting_resets("aggregation"));
+        }
+        Some(out)
+    }
+}

@@ -1,0 +1,8 @@
+//! Aggregations: streaming ones (`aggregate`), those that need a whole group (`select_k`), and partial results.
+
+pub mod aggregate;
+pub mod cells;
+pub mod grouping;
+pub mod histogram_cell;
+pub mod partial;
+pub mod select_k;

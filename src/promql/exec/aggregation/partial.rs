@@ -1,0 +1,273 @@
+#![doc = include_str!("partial.md")]
+//!
+//! *Invariants:* encoding round-trips bit for bit. Decoding arbitrary bytes yields rows or an error. Its memory is
+//! limited to the input size plus an overhead per row and label set, and is requested from `admit` before allocation.
+//!
+//! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+
+use super::cells::Cells;
+use crate::error::{Error, Kind};
+use crate::model::Labels;
+use crate::promql::annotations::{Annotations, Severity};
+use crate::promql::operator::AggregateOp;
+use crate::promql::plan::NodeId;
+use crate::promql::position::Span;
+
+/// Version of the encoding and of the semantics of plans.
+pub const VERSION: u32 = 1;
+
+/// Size at which an encoded chunk is closed.
+const CHUNK_BYTES: usize = 256 << 10;
+
+const ROW: u8 = 1;
+const END: u8 = 2;
+
+/// Remote partial results, by the aggregation's plan node.
+pub type Partials = HashMap<NodeId, Vec<Partial>>;
+
+/// The result of an aggregation over one cluster node's series.
+#[derive(Debug, Default)]
+pub struct Partial {
+    /// One row per group and partition.
+    pub rows: Vec<Row>,
+    pub end: End,
+}
+
+/// The cells of one group in one partition.
+#[derive(Debug)]
+pub struct Row {
+    /// Labels of the group.
+    pub labels: Labels,
+    /// The group's first series in label order, across all of the sender's partitions.
+    pub first: Labels,
+    /// A series of the group is marked for delayed name removal.
+    pub dropped: bool,
+    /// Always 0 for order-independent operators.
+    pub partition: u32,
+    pub cells: Cells,
+}
+
+/// The trailer of a partial result.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct End {
+    /// The metric name common to all series; `None` if it is irrelevant or there are no series.
+    pub metric: Option<Box<str>>,
+    /// Samples read from storage.
+    pub samples_read: u64,
+    /// Series read from storage.
+    pub series_read: u64,
+    /// Annotations raised while computing the result.
+    pub notes: Annotations,
+}
+
+/// The shape of an aggregation's cells.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shape {
+    pub op: AggregateOp,
+    pub steps: usize,
+}
+
+/// An error decoding partial results.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Malformed {
+    /// The input is truncated or invalid.
+    #[error("expected {what} at {at} bytes before the end")]
+    Bytes {
+        /// The expected element.
+        what: &'static str,
+        /// Distance from the end of the chunk, in bytes.
+        at: usize,
+    },
+    /// A record belongs to an aggregation that was not requested or is already complete.
+    #[error("aggregation {0} was not requested, or is already complete")]
+    Unasked(u64),
+    /// An aggregation has no end record.
+    #[error("aggregation {0} is not complete")]
+    Incomplete(usize),
+}
+
+impl From<Malformed> for Error {
+    fn from(e: Malformed) -> Self {
+        Self::new(Kind::Corrupt, format!("read partial results: {e}"))
+    }
+}
+
+impl Row {
+    /// Approximate size in bytes, in memory or encoded.
+    pub fn bytes(&self, shape: Shape) -> usize {
+        let cells = shape.steps * Cells::bytes_per_step(shape.op);
+        size_of::<Self>() + self.labels.heap_bytes() + self.first.heap_bytes() + cells
+    }
+}
+
+/// Encodes partial results into chunks, numbering the aggregations by index; `None` if an annotation cannot be encoded.
+pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
+    let (mut done, mut out) = (Vec::new(), Vec::new());
+    for (number, partial) in (0u64..).zip(partials) {
+        for row in &partial.rows {
+            out.push(ROW);
+            push_number(&mut out, number);
+            push_number(&mut out, u64::from(row.partition));
+            out.push(u8::from(row.dropped));
+            push_text(&mut out, row.labels.canonical());
+            push_text(&mut out, row.first.canonical());
+            row.cells.write(&mut out);
+            if out.len() >= CHUNK_BYTES {
+                done.push(std::mem::take(&mut out));
+            }
+        }
+        let End { metric, samples_read, series_read, notes } = &partial.end;
+        out.push(END);
+        push_number(&mut out, number);
+        out.push(u8::from(metric.is_some()));
+        push_text(&mut out, metric.as_deref().unwrap_or_default());
+        push_number(&mut out, *samples_read);
+        push_number(&mut out, *series_read);
+        let notes = notes.plain()?;
+        push_number(&mut out, notes.len() as u64);
+        for (severity, text, span) in notes {
+            out.push(u8::from(severity == Severity::Warning));
+            push_number(&mut out, u64::from(span.start));
+            push_number(&mut out, u64::from(span.end));
+            push_text(&mut out, text);
+        }
+    }
+    done.push(out);
+    Some(done)
+}
+
+/// Decodes a sequence of chunks.
+pub struct Reader {
+    shapes: Vec<Shape>,
+    partials: Vec<Partial>,
+    complete: Vec<bool>,
+}
+
+impl Reader {
+    /// Creates a reader that expects one aggregation per shape.
+    pub fn new(shapes: Vec<Shape>) -> Self {
+        let partials = shapes.iter().map(|_| Partial::default()).collect();
+        let complete = vec![false; shapes.len()];
+        Self { shapes, partials, complete }
+    }
+
+    /// Decodes one chunk, calling `admit` with each record's size before allocating it.
+    pub fn read(&mut self, mut data: &[u8], admit: &mut dyn FnMut(usize) -> Result<(), Error>) -> Result<(), Error> {
+        while let Some((kind, rest)) = data.split_first() {
+            data = rest;
+            let number = take_number(&mut data).ok_or_else(|| malformed("number", data))?;
+            let at = usize::try_from(number).ok().filter(|at| self.complete.get(*at) == Some(&false));
+            let at = at.ok_or(Malformed::Unasked(number))?;
+            match *kind {
+                ROW => {
+                    let mut shared = data;
+                    let texts = max_labels_len(&mut shared).ok_or_else(|| malformed("row", data))?;
+                    let cells = self.shapes[at].steps * Cells::bytes_per_step(self.shapes[at].op);
+                    admit(size_of::<Row>() + 2 * (texts + 2 * size_of::<usize>()) + cells.min(3 * data.len()))?;
+                    let row = row(self.shapes[at], &mut data).ok_or_else(|| malformed("row", data))?;
+                    self.partials[at].rows.push(row);
+                }
+                END => {
+                    admit(2 * data.len())?;
+                    self.partials[at].end = end(&mut data).ok_or_else(|| malformed("end", data))?;
+                    self.complete[at] = true;
+                }
+                _ => return Err(malformed("row or end", data).into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the partial results; fails if any is incomplete.
+    pub fn finish(self) -> Result<Vec<Partial>, Malformed> {
+        match self.complete.iter().position(|complete| !complete) {
+            Some(missing) => Err(Malformed::Incomplete(missing)),
+            None => Ok(self.partials),
+        }
+    }
+}
+
+fn malformed(what: &'static str, data: &[u8]) -> Malformed {
+    Malformed::Bytes { what, at: data.len() }
+}
+
+/// Length in bytes of the longer of a row's two label sets.
+fn max_labels_len(data: &mut &[u8]) -> Option<usize> {
+    take_number(data)?;
+    data.split_off_first()?;
+    let labels = take_text(data)?.len();
+    Some(take_text(data)?.len().max(labels))
+}
+
+fn row(shape: Shape, data: &mut &[u8]) -> Option<Row> {
+    let partition = u32::try_from(take_number(data)?).ok()?;
+    let dropped = take_flag(data)?;
+    let labels = Labels::from_canonical(take_text(data)?)?;
+    let first = Labels::from_canonical(take_text(data)?)?;
+    let cells = Cells::read(shape.op, shape.steps, data)?;
+    Some(Row { labels, first, dropped, partition, cells })
+}
+
+fn end(data: &mut &[u8]) -> Option<End> {
+    let named = take_flag(data)?;
+    let metric = take_text(data)?;
+    let metric = named.then(|| Box::from(metric));
+    let (samples_read, series_read) = (take_number(data)?, take_number(data)?);
+    let mut notes = Annotations::default();
+    for _ in 0..take_number(data)? {
+        let warning = take_flag(data)?;
+        let mut offset = || u32::try_from(take_number(data)?).ok();
+        let span = Span { start: offset()?, end: offset()? };
+        let text = take_text(data)?;
+        if warning { notes.warning(span, text) } else { notes.info(span, text) }
+    }
+    Some(End { metric, samples_read, series_read, notes })
+}
+
+fn push_number(out: &mut Vec<u8>, mut n: u64) {
+    while n >= 0x80 {
+        out.push(n as u8 | 0x80);
+        n >>= 7;
+    }
+    out.push(n as u8);
+}
+
+fn take_number(data: &mut &[u8]) -> Option<u64> {
+    let mut n = 0u64;
+    for shift in (0..64).step_by(7) {
+        let byte = *data.split_off_first()?;
+        let bits = u64::from(byte & 0x7f);
+        // The tenth byte may use only one bit.
+        if bits << shift >> shift != bits {
+            return None;
+        }
+        n |= bits << shift;
+        if byte < 0x80 {
+            return Some(n);
+        }
+    }
+    None
+}
+
+fn push_text(out: &mut Vec<u8>, text: &str) {
+    push_number(out, text.len() as u64);
+    out.extend_from_slice(text.as_bytes());
+}
+
+fn take_text<'d>(data: &mut &'d [u8]) -> Option<&'d str> {
+    let len = usize::try_from(take_number(data)?).ok()?;
+    std::str::from_utf8(data.split_off(..len)?).ok()
+}
+
+fn take_flag(data: &mut &[u8]) -> Option<bool> {
+    match data.split_off_first()? {
+        0 => Some(false),
+        1 => Some(true),
+        _ => None,
+    }
+}

@@ -1,0 +1,373 @@
+//! Runs one pipeline on several threads.
+//!
+//! *Invariants:*
+//! - Helpers compute *runs* of consecutive series. The query thread consumes finished runs strictly in series order, so
+//!   sums, annotations, statistics and errors are bit-identical to those of a single thread.
+//! - At most `threads + 2` runs are in flight, and their memory is charged to the query.
+//! - No thread waits while a run can be started: the query thread also computes when it has nothing to consume.
+//! - A panic in a helper becomes a query error.
+//!
+//! *Not here:* the per-series computation (`exec::work`), the limit on helpers (`exec::helpers`).
+//!
+//! Threads do not keep partial sums: floating-point addition depends on order, and results must not depend on the
+//! number of cores. Runs align with the decode batches of blocks, so two threads rarely need the same pages.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Condvar, Mutex};
+
+use super::helpers::Borrowed;
+use super::stream::{Context, Ranked, one};
+use super::work::{Read, Worker};
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::column::Series;
+use crate::promql::exec::control::{Budget, CancelToken};
+use crate::promql::exec::error::Error;
+
+/// Maximum total size of a run's columns.
+const RUN_BYTES: usize = 4 << 20;
+
+/// Runs allowed in flight in addition to one per thread.
+const EXTRA_RUNS: usize = 2;
+
+/// Name of the helper threads.
+pub const THREAD_NAME: &str = "query-helper";
+
+/// A callback that consumes a computed series and its rank.
+pub type Take<'t> = dyn FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error> + 't;
+
+/// Cost statistics of the series computed so far.
+#[derive(Debug, Default)]
+pub struct Seen {
+    pub series: usize,
+    work: usize,
+    column_bytes: usize,
+    read_bytes: usize,
+}
+
+impl Seen {
+    /// Records one computed series.
+    pub fn add(&mut self, read: Read, series: &Series) {
+        self.series += 1;
+        self.work += read.samples + series.column.values.len();
+        self.column_bytes = self.column_bytes.max(series.column.bytes());
+        self.read_bytes = self.read_bytes.max(read.bytes);
+    }
+
+    /// Borrows helpers for the remaining series (`left`); `None` if none is free or the work is too small.
+    pub fn share<'h>(&self, steps: usize, left: &[Ranked], context: &Context<'h>) -> Option<Share<'h>> {
+        let (cut, series) = (context.helpers.cut, left.len());
+        let work = self.work.checked_div(self.series).unwrap_or(0).saturating_mul(series);
+        if series < cut.fewest || work < cut.least_work {
+            return None;
+        }
+        // Each thread holds its own decoded batch. Together they may use a quarter of the query's memory limit.
+        let batch = left[0].1.batch();
+        let batch_len = left.iter().take(cut.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
+        let decoded = self.read_bytes * batch_len.max(1);
+        let max_helpers = context.max_bytes / 4 / decoded.max(1);
+        let helpers = context.helpers.borrow(max_helpers.min(series / cut.shortest_run));
+        let threads = helpers.count + 1;
+        let buffers = threads + EXTRA_RUNS + threads;
+        let bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
+        let longest = (bytes / self.column_bytes.max(8 * steps).max(1)).min(cut.longest_run);
+        if helpers.count == 0 || longest == 0 {
+            return None;
+        }
+        let shortest = cut.shortest_run.min(longest);
+        let unbatched = (series / (4 * threads)).clamp(shortest, longest);
+        Some(Share { helpers, lengths: RunLengths { shortest, longest, unbatched }, decoded })
+    }
+}
+
+/// The borrowed helpers, and how work is divided among them.
+pub struct Share<'h> {
+    helpers: Borrowed<'h>,
+    lengths: RunLengths,
+    /// Approximate decoded bytes that each helper holds at a time.
+    decoded: usize,
+}
+
+/// Run lengths, in series.
+struct RunLengths {
+    /// Once this long, a run ends at the next batch boundary.
+    shortest: usize,
+    longest: usize,
+    /// Run length for series that are not decoded in batches.
+    unbatched: usize,
+}
+
+/// Computes `series` with helpers and hands them to `take` in order.
+pub fn run(
+    series: std::vec::IntoIter<Ranked>,
+    worker: &mut Worker,
+    share: Share<'_>,
+    context: &mut Context<'_>,
+    take: &mut Take<'_>,
+) -> Result<(), Error> {
+    let Share { helpers, lengths, decoded } = share;
+    let queue = RunQueue {
+        state: Mutex::new(RunQueueState {
+            series,
+            begun: 0,
+            taken: 0,
+            done: BTreeMap::new(),
+            spare: Vec::new(),
+            allocated: 0,
+        }),
+        changed: Condvar::new(),
+        stopped: AtomicBool::new(false),
+        lengths,
+        ahead: helpers.count + 1 + EXTRA_RUNS,
+    };
+    let (queue, cancel) = (&queue, context.cancel);
+    std::thread::scope(|scope| {
+        // Stop the helpers on every exit path, so that none is left waiting.
+        let _stop = StopOnDrop(queue);
+        for _ in 0..helpers.count {
+            let own = worker.fork();
+            let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
+            // If spawning fails, continue with fewer threads.
+            if thread.spawn_scoped(scope, move || queue.help(own, cancel)).is_err() {
+                break;
+            }
+        }
+        queue.take_in_order(worker, decoded * helpers.count, context, take)
+    })
+}
+
+/// The work queue shared by the query thread and its helpers.
+struct RunQueue {
+    state: Mutex<RunQueueState>,
+    /// Signalled when a run is finished or consumed, and on stop.
+    changed: Condvar,
+    /// Set once the query thread stops consuming runs.
+    stopped: AtomicBool,
+    lengths: RunLengths,
+    /// Maximum runs in flight.
+    ahead: usize,
+}
+
+struct RunQueueState {
+    /// Series not yet assigned to a run.
+    series: std::vec::IntoIter<Ranked>,
+    /// Number of runs started.
+    begun: usize,
+    /// Number of runs consumed.
+    taken: usize,
+    /// Finished runs waiting to be consumed, by sequence number.
+    done: BTreeMap<usize, Run>,
+    /// Consumed runs, kept to reuse their columns.
+    spare: Vec<Run>,
+    /// Number of runs allocated.
+    allocated: usize,
+}
+
+/// The query thread's next action.
+enum ConsumerAction {
+    Take(Run),
+    Compute(usize, Run),
+    Stop,
+}
+
+impl RunQueue {
+    /// Computes runs until there are none left.
+    fn help(&self, mut worker: Worker, cancel: &CancelToken) {
+        while let Some((number, mut run)) = self.begin_or_wait() {
+            let computed = catch_unwind(AssertUnwindSafe(|| run.compute(&mut worker, cancel, &self.stopped)));
+            if computed.is_err() {
+                run.error = Some(Error::Panicked);
+            }
+            self.finish(number, run);
+            if computed.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn begin_or_wait(&self) -> Option<(usize, Run)> {
+        let mut state = self.state.lock();
+        loop {
+            if self.stopped.load(Ordering::Relaxed) || state.series.as_slice().is_empty() {
+                return None;
+            }
+            if let Some(begun) = self.begin(&mut state) {
+                return Some(begun);
+            }
+            self.changed.wait(&mut state);
+        }
+    }
+
+    /// Starts the next run, unless no series remain or too many runs are in flight.
+    fn begin(&self, state: &mut RunQueueState) -> Option<(usize, Run)> {
+        if state.series.as_slice().is_empty() || state.begun >= state.taken + self.ahead {
+            return None;
+        }
+        let mut run = state.spare.pop().unwrap_or_else(|| {
+            state.allocated += 1;
+            Run::default()
+        });
+        while let Some((rank, input)) = state.series.next() {
+            let batch = input.batch();
+            run.inputs.push((rank, input));
+            let (length, next) = (run.inputs.len(), state.series.as_slice().first().map_or(0, |(_, i)| i.batch()));
+            let full = if batch == 0 { self.lengths.unbatched } else { self.lengths.longest };
+            if length >= full || (batch != 0 && next != batch && length >= self.lengths.shortest) {
+                break;
+            }
+        }
+        state.begun += 1;
+        Some((state.begun - 1, run))
+    }
+
+    fn finish(&self, number: usize, run: Run) {
+        self.state.lock().done.insert(number, run);
+        self.changed.notify_all();
+    }
+
+    fn next_action(&self, number: usize) -> ConsumerAction {
+        let mut state = self.state.lock();
+        loop {
+            if let Some(run) = state.done.remove(&number) {
+                return ConsumerAction::Take(run);
+            }
+            if let Some((number, run)) = self.begin(&mut state) {
+                return ConsumerAction::Compute(number, run);
+            }
+            if state.begun == number {
+                return ConsumerAction::Stop;
+            }
+            self.changed.wait(&mut state);
+        }
+    }
+
+    /// Returns a consumed run for reuse; yields the number of runs allocated.
+    fn taken(&self, run: Run) -> usize {
+        let mut state = self.state.lock();
+        state.taken += 1;
+        state.spare.push(run);
+        self.changed.notify_all();
+        state.allocated
+    }
+
+    fn take_in_order(
+        &self,
+        worker: &mut Worker,
+        decoded: usize,
+        context: &mut Context<'_>,
+        take: &mut Take<'_>,
+    ) -> Result<(), Error> {
+        let (mut number, mut charged, mut largest) = (0, 0, 0);
+        let mut out = Series::default();
+        loop {
+            let mut run = match self.next_action(number) {
+                ConsumerAction::Stop => break,
+                ConsumerAction::Compute(ahead, mut run) if ahead > number => {
+                    run.compute(worker, context.cancel, &self.stopped);
+                    self.finish(ahead, run);
+                    continue;
+                }
+                // This run is next in order, so consume it directly, without buffering.
+                ConsumerAction::Compute(_, mut run) => {
+                    run.inputs.drain(..).try_for_each(|next| one(worker, next, &mut out, context, take).map(|_| ()))?;
+                    run
+                }
+                ConsumerAction::Take(mut run) => {
+                    largest = run.bytes.max(largest);
+                    run.take(context, take)?;
+                    run
+                }
+            };
+            run.reset();
+            let held = self.taken(run) * largest + decoded;
+            if held > charged {
+                context.budget.hold(0, held - charged)?;
+                charged = held;
+            }
+            number += 1;
+        }
+        context.budget.release(0, charged);
+        Ok(())
+    }
+}
+
+struct StopOnDrop<'a>(&'a RunQueue);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.stopped.store(true, Ordering::Relaxed);
+        // Notify under the lock, so that no helper misses the wake-up between checking and waiting.
+        let _state = self.0.state.lock();
+        self.0.changed.notify_all();
+    }
+}
+
+/// A unit of work: consecutive input series and their results.
+#[derive(Default)]
+struct Run {
+    inputs: Vec<Ranked>,
+    computed: Vec<ComputedSeries>,
+    /// Number of valid entries in `computed`; the rest are kept for their allocations.
+    used: usize,
+    notes: Annotations,
+    /// The error that ended the run early.
+    error: Option<Error>,
+    bytes: usize,
+}
+
+#[derive(Default)]
+struct ComputedSeries {
+    rank: u32,
+    read: Read,
+    has_samples: bool,
+    series: Series,
+}
+
+impl Run {
+    fn compute(&mut self, worker: &mut Worker, cancel: &CancelToken, stopped: &AtomicBool) {
+        for (rank, input) in self.inputs.drain(..) {
+            if stopped.load(Ordering::Relaxed) {
+                return;
+            }
+            if let Err(e) = cancel.check() {
+                self.error = Some(e);
+                return;
+            }
+            if self.used == self.computed.len() {
+                self.computed.push(ComputedSeries::default());
+            }
+            let computed = &mut self.computed[self.used];
+            let (read, outcome) = worker.column(input, &mut computed.series, &mut self.notes);
+            (computed.rank, computed.read, computed.has_samples) = (rank, read, false);
+            self.used += 1;
+            if let Err(e) = outcome {
+                self.error = Some(e);
+                return;
+            }
+            computed.has_samples = worker.stage(&mut computed.series, &mut self.notes);
+            self.bytes += computed.series.column.bytes();
+        }
+    }
+
+    fn take(&mut self, context: &mut Context<'_>, take: &mut Take<'_>) -> Result<(), Error> {
+        context.cancel.check()?;
+        context.notes.merge(std::mem::take(&mut self.notes));
+        for computed in &mut self.computed[..self.used] {
+            context.count_read(computed.read)?;
+            if computed.has_samples {
+                take(&mut computed.series, computed.rank, context.budget)?;
+            }
+        }
+        self.error.take().map_or(Ok(()), Err)
+    }
+
+    /// Prepares the run for reuse.
+    fn reset(&mut self) {
+        (self.used, self.bytes) = (0, 0);
+    }
+}

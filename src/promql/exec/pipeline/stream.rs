@@ -1,0 +1,268 @@
+//! Pipelines: stream series from a leaf through per-sample stages to a consumer.
+//!
+//! *Invariants:* series are consumed in the order that storage reads most cheaply, each with its rank in label order.
+//! That order, and therefore sums, errors and statistics, does not depend on the number of threads.
+//!
+//! *Not here:* the per-series computation (`exec::work`), operators over several series (`aggregation::aggregate`, `operators::join`, `calls::call`).
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use foldhash::fast::FixedState;
+
+use super::helpers::Helpers;
+use super::parallel::{self, Seen, Take};
+use super::stage::Stage;
+use super::work::{Input, Leaf, NameRemoval, Read, Rules, Worker};
+use crate::model::{Labels, METRIC_NAME};
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::column::{ScalarColumn, Series};
+use crate::promql::exec::control::{Budget, CancelToken};
+use crate::promql::exec::error::Error;
+use crate::promql::exec::labels::{TYPE_LABEL, UNIT_LABEL, has_equal, merge_equal};
+use crate::promql::plan::NodeId;
+use crate::promql::source::SelectedSeries;
+
+/// A series and its position when series are ordered by labels.
+pub type Ranked = (u32, Input);
+
+/// Ranks stored series and sorts them into read order.
+pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries)> {
+    let mut ranked: Vec<(u32, SelectedSeries)> = (0u32..).zip(series).collect();
+    // The sort is stable, so series with the same `place` stay in label order.
+    ranked.sort_by_key(|(_, s)| s.place);
+    ranked
+}
+
+/// Converts stored series into pipeline input, in read order.
+pub fn as_stored(series: Vec<SelectedSeries>) -> Vec<Ranked> {
+    in_reading_order(series).into_iter().map(|(rank, series)| (rank, Input::Stored(series))).collect()
+}
+
+/// Converts the output of another plan node into pipeline input, preserving its order.
+pub fn as_they_come(series: Vec<Series>) -> Vec<Ranked> {
+    (0u32..).zip(series.into_iter().map(Input::Made)).collect()
+}
+
+/// Restores label order from the ranks.
+pub fn in_label_order(series: Vec<Series>, ranks: &[u32]) -> Vec<Series> {
+    if ranks.is_sorted() {
+        return series;
+    }
+    let mut ranked: Vec<(u32, Series)> = ranks.iter().copied().zip(series).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, s)| s).collect()
+}
+
+/// The query state that a running pipeline needs.
+pub struct Context<'a> {
+    pub notes: &'a mut Annotations,
+    pub budget: &'a mut Budget,
+    pub cancel: &'a CancelToken,
+    pub helpers: &'a Helpers,
+    /// Maximum bytes of columns in memory at once.
+    pub max_bytes: usize,
+}
+
+impl Context<'_> {
+    /// Records the samples read for one series and checks them against the limits, leaving nothing charged.
+    pub fn count_read(&mut self, read: Read) -> Result<(), Error> {
+        self.budget.samples_read += read.samples as u64;
+        self.budget.hold(read.samples, read.bytes)?;
+        self.budget.release(read.samples, read.bytes);
+        Ok(())
+    }
+}
+
+/// Maps series to their partitions.
+pub enum Partitions {
+    /// All series are in this partition.
+    Same(u32),
+    /// Partitions indexed by rank.
+    Different(Vec<u32>),
+}
+
+impl Partitions {
+    /// The partition of the series with this rank.
+    #[inline(always)]
+    pub fn of(&self, rank: u32) -> u32 {
+        match self {
+            Self::Same(partition) => *partition,
+            Self::Different(by_rank) => by_rank.get(rank as usize).copied().unwrap_or_default(),
+        }
+    }
+
+    pub fn heap_bytes(&self) -> usize {
+        if let Self::Different(by_rank) = self { size_of_val(&**by_rank) } else { 0 }
+    }
+}
+
+/// Number of series between attempts to borrow helpers.
+const HELPER_RETRY_SERIES: usize = 64;
+
+/// A leaf, its input series and the stages that follow it.
+pub struct Pipeline {
+    series: std::vec::IntoIter<Ranked>,
+    worker: Worker,
+}
+
+impl Pipeline {
+    /// Creates a pipeline. `series` must be all stored or all computed; `stages` are ordered from the leaf outwards.
+    pub fn new((leaf, series): (Leaf, Vec<Ranked>), node: NodeId, stages: Vec<Stage>, rules: Rules) -> Self {
+        Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, rules) }
+    }
+
+    /// Marks series as `dropped` instead of removing their names.
+    pub fn delay_removal(&mut self) {
+        self.worker.rules.removal = NameRemoval::Delayed;
+    }
+
+    /// Sorts computed series by labels, keeping their ranks. Their original order depends on which other series exist,
+    /// and summing in a different order can change the last bit or the sign of an overflow.
+    pub fn order_by_labels(&mut self) {
+        let all = self.series.as_slice();
+        let stored = matches!(all.first(), Some((_, Input::Stored(_))));
+        if !stored && !all.is_sorted_by(|(_, a), (_, b)| a.labels() <= b.labels()) {
+            let mut sorted: Vec<Ranked> = std::mem::take(&mut self.series).collect();
+            sorted.sort_by(|(_, a), (_, b)| a.labels().cmp(b.labels()));
+            self.series = sorted.into_iter();
+        }
+    }
+
+    /// Whether the leaf or any stage drops metric names.
+    pub fn drops_names(&self) -> bool {
+        self.worker.stages.iter().any(Stage::drops_name) || self.worker.leaf.drops_names()
+    }
+
+    /// Whether the input series may differ in reserved labels. If so, name removal may make them collide, in this time
+    /// range or another.
+    pub fn mixes_names(&self) -> bool {
+        let mut labels = self.series.as_slice().iter().map(|(_, input)| input.labels());
+        let Some(first) = labels.next() else { return false };
+        has_metadata(first) || labels.any(|l| l.metric() != first.metric() || has_metadata(l))
+    }
+
+    /// The metric name of the first series.
+    pub fn metric(&self) -> Option<&str> {
+        self.series.as_slice().first().map(|(_, input)| input.labels().metric())
+    }
+
+    /// The partitions of the input series.
+    pub fn partitions(&self) -> Partitions {
+        let series = self.series.as_slice();
+        let first = series.first().map_or(0, |(_, input)| input.partition());
+        if series.iter().all(|(_, input)| input.partition() == first) {
+            return Partitions::Same(first);
+        }
+        let mut by_rank = vec![0; series.len()];
+        for (rank, input) in series {
+            by_rank[*rank as usize] = input.partition();
+        }
+        Partitions::Different(by_rank)
+    }
+
+    /// Whether two input series may collide after name removal. Conservative: equal hashes count as a collision, as
+    /// does any series with a type or unit label, because some functions remove only the name.
+    pub fn may_collide(&self) -> bool {
+        let mut seen = HashSet::with_capacity_and_hasher(self.series.as_slice().len(), FixedState::default());
+        let hash = |labels: &Labels| {
+            let mut hasher = FixedState::default().build_hasher();
+            labels.iter().filter(|(name, _)| *name != METRIC_NAME).for_each(|pair| pair.hash(&mut hasher));
+            hasher.finish()
+        };
+        let mut labels = self.series.as_slice().iter().map(|(_, input)| input.labels());
+        labels.any(|l| has_metadata(l) || !seen.insert(hash(l)))
+    }
+
+    /// Computes all series and passes each non-empty one to `take` with its rank. Buffers that `take` leaves in the
+    /// series are reused.
+    pub fn run(
+        &mut self,
+        context: &mut Context<'_>,
+        mut take: impl FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let first = context.helpers.cut.first;
+        let (mut out, mut seen) = (Series::default(), Seen::default());
+        loop {
+            // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
+            if context.budget.counts.is_none()
+                && seen.series >= first
+                && (seen.series - first).is_multiple_of(HELPER_RETRY_SERIES)
+                && let Some(steps) = self.worker.leaf.steps()
+                && let Some(share) = seen.share(steps, self.series.as_slice(), context)
+            {
+                let series = std::mem::take(&mut self.series);
+                return parallel::run(series, &mut self.worker, share, context, &mut take);
+            }
+            let Some(next) = self.series.next() else { return Ok(()) };
+            let read = one(&mut self.worker, next, &mut out, context, &mut take)?;
+            seen.add(read, &out);
+        }
+    }
+
+    /// Collects all non-empty series and charges them to the budget. Names are removed after each operation, and
+    /// colliding series are merged or rejected according to that operation's rules.
+    pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
+        let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
+        let (mut all, mut ranks) = (Vec::new(), Vec::new());
+        self.run(context, |series, rank, budget| {
+            budget.hold(series.column.samples(), series.bytes())?;
+            all.push(std::mem::take(series));
+            ranks.push(rank);
+            Ok(())
+        })?;
+        let mut all = in_label_order(all, &ranks);
+        if self.worker.leaf.drops_names() {
+            // Range functions reject duplicate labels even if the series have no step in common.
+            if self.worker.leaf.is_range_call() && has_equal(&all, context.budget)? {
+                return Err(Error::same_labels());
+            }
+            all = merge_equal(all, context.budget)?;
+        }
+        for stage in stages.iter() {
+            for series in &mut all {
+                context.cancel.check()?;
+                self.worker.apply(stage, series, context.notes);
+            }
+            all.retain(|s| !s.column.is_empty());
+            if stage.drops_name() {
+                all = merge_equal(all, context.budget)?;
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Computes one series in `out` and hands it to `take` if it has a sample.
+pub fn one(
+    worker: &mut Worker,
+    (rank, input): Ranked,
+    out: &mut Series,
+    context: &mut Context<'_>,
+    take: &mut Take<'_>,
+) -> Result<Read, Error> {
+    context.cancel.check()?;
+    if let Some(steps) = worker.leaf.steps() {
+        context.budget.room(8 * steps + worker.leaf.inner_bytes())?;
+    }
+    let (read, outcome) = worker.column(input, out, context.notes);
+    context.count_read(read)?;
+    outcome?;
+    if let Some(counts) = &mut context.budget.counts {
+        worker.count(out, counts);
+    }
+    if worker.stage(out, context.notes) {
+        take(out, rank, context.budget)?;
+    }
+    Ok(read)
+}
+
+fn has_metadata(labels: &Labels) -> bool {
+    labels.has(TYPE_LABEL) || labels.has(UNIT_LABEL)
+}
+
+/// The scalar arguments of a function, one value per step each.
+pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
+    params.into_iter().map(|p| p.to_vec(steps)).collect()
+}

@@ -1,0 +1,308 @@
+//! Computes one series of a pipeline: the leaf, then each stage.
+//!
+//! *Invariants:* the result depends only on the series and on scalar arguments, not on the thread or on earlier series.
+//!
+//! *Not here:* series order (`exec::stream`), threading (`exec::parallel`).
+
+use std::sync::Arc;
+
+use super::reader::{RangeSamples, read_all, totals_only};
+use super::select::select;
+use super::stage::Stage;
+use crate::model::labels::Quoted;
+use crate::model::{Columns, Labels, StepGrid};
+use crate::promql::annotations::Annotations;
+use crate::promql::exec::column::{Column, Series};
+use crate::promql::exec::counts::SampleCounts;
+use crate::promql::exec::error::Error;
+use crate::promql::exec::labels::{TYPE_LABEL, drop_name, drop_reserved};
+use crate::promql::exec::range::RangeFunction;
+use crate::promql::exec::range_histogram;
+use crate::promql::functions::histogram_range::Findings;
+use crate::promql::functions::window::{Windows, is_absent};
+use crate::promql::plan::{NodeId, Pick};
+use crate::promql::position::Span;
+use crate::promql::signature::FunctionName;
+use crate::promql::source::SelectedSeries;
+
+/// An input series of a pipeline.
+pub enum Input {
+    /// Selected from storage.
+    Stored(SelectedSeries),
+    /// Computed by another plan node.
+    Made(Series),
+}
+
+impl Input {
+    pub fn labels(&self) -> &Labels {
+        match self {
+            Self::Stored(series) => &series.labels,
+            Self::Made(series) => &series.labels,
+        }
+    }
+
+    /// The storage partition; 0 for a computed series.
+    pub fn partition(&self) -> u32 {
+        match self {
+            Self::Stored(series) => series.partition,
+            Self::Made(_) => 0,
+        }
+    }
+
+    /// The batch that the series is decoded with; 0 if it is decoded individually.
+    pub fn batch(&self) -> u32 {
+        match self {
+            Self::Stored(series) => series.batch,
+            Self::Made(_) => 0,
+        }
+    }
+}
+
+/// The start of a pipeline, which turns each input series into a column.
+#[derive(Clone)]
+pub enum Leaf {
+    /// An instant vector selector.
+    Select {
+        /// Steps and lookback.
+        windows: Windows,
+        pick: Pick,
+        span: Span,
+    },
+    /// A range function over stored series.
+    Range(Box<RangeFunction>),
+    /// A range function over a subquery.
+    Subquery {
+        /// The subquery's steps.
+        grid: StepGrid,
+        function: Box<RangeFunction>,
+    },
+    /// The input is already in columns and passes through.
+    Ready,
+}
+
+impl Leaf {
+    /// Whether the leaf drops metric names.
+    pub fn drops_names(&self) -> bool {
+        use FunctionName as F;
+        match self {
+            Self::Range(function) | Self::Subquery { function, .. } => {
+                !matches!(function.function, F::LastOverTime | F::FirstOverTime | F::AbsentOverTime)
+            }
+            Self::Select { pick, .. } => matches!(pick, Pick::Timestamp | Pick::StartTimestamp),
+            Self::Ready => false,
+        }
+    }
+
+    /// Whether the leaf is a range function.
+    pub fn is_range_call(&self) -> bool {
+        matches!(self, Self::Range(_) | Self::Subquery { .. })
+    }
+
+    /// Size of the copy of a subquery series' samples that is held while the function runs.
+    pub fn inner_bytes(&self) -> usize {
+        if let Self::Subquery { grid, .. } = self { grid.len() * size_of::<(i64, f64)>() } else { 0 }
+    }
+
+    /// Length of the columns that the leaf allocates; `None` if it allocates none.
+    pub fn steps(&self) -> Option<usize> {
+        match self {
+            Self::Select { windows, .. } => Some(windows.grid.len()),
+            Self::Range(function) | Self::Subquery { function, .. } => Some(function.windows.grid.len()),
+            Self::Ready => None,
+        }
+    }
+}
+
+/// When metric names are removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NameRemoval {
+    /// By each operation.
+    AtOnce,
+    /// At the end of the query.
+    Delayed,
+}
+
+/// The engine options that affect per-series computation.
+#[derive(Debug, Clone, Copy)]
+pub struct Rules {
+    pub removal: NameRemoval,
+    /// Start timestamps are used to detect counter resets.
+    pub with_starts: bool,
+    /// `__type__` distinguishes counters from gauges.
+    pub type_labels: bool,
+}
+
+/// The amount of data read for one series.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Read {
+    pub samples: usize,
+    /// Size after decoding.
+    pub bytes: usize,
+}
+
+/// Computes series one at a time, reusing its buffers.
+pub struct Worker {
+    pub leaf: Leaf,
+    /// The leaf's plan node.
+    node: NodeId,
+    /// Ordered from the leaf outwards.
+    pub stages: Arc<[Stage]>,
+    pub rules: Rules,
+    columns: Columns,
+    piece: Columns,
+    samples: RangeSamples,
+    last_metric: String,
+}
+
+impl Worker {
+    /// Creates a worker; `stages` are ordered from the leaf outwards.
+    pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, rules: Rules) -> Self {
+        Self {
+            leaf,
+            node,
+            stages: stages.into(),
+            rules,
+            columns: Columns::default(),
+            piece: Columns::default(),
+            samples: RangeSamples::default(),
+            last_metric: String::new(),
+        }
+    }
+
+    /// Creates a worker for the same pipeline, with its own buffers.
+    pub fn fork(&self) -> Self {
+        Self {
+            leaf: self.leaf.clone(),
+            node: self.node,
+            stages: Arc::clone(&self.stages),
+            rules: self.rules,
+            columns: Columns::default(),
+            piece: Columns::default(),
+            samples: RangeSamples::default(),
+            last_metric: String::new(),
+        }
+    }
+
+    /// Computes the column of a series into `out`. Reports the amount read even on failure.
+    pub fn column(&mut self, input: Input, out: &mut Series, notes: &mut Annotations) -> (Read, Result<(), Error>) {
+        let mut read = Read::default();
+        let outcome = self.try_column(input, out, notes, &mut read);
+        (read, outcome)
+    }
+
+    fn try_column(
+        &mut self,
+        input: Input,
+        out: &mut Series,
+        notes: &mut Annotations,
+        read: &mut Read,
+    ) -> Result<(), Error> {
+        match input {
+            Input::Stored(mut series) => {
+                read_all(series.cursor.as_mut(), &mut self.columns, &mut self.piece)?;
+                *read = Read { samples: self.columns.len(), bytes: self.columns.heap_bytes() };
+                (out.labels, out.dropped) = (series.labels, false);
+            }
+            Input::Made(series) => {
+                let Leaf::Subquery { grid, .. } = &self.leaf else {
+                    *out = series;
+                    return Ok(());
+                };
+                self.samples.take_steps(&series.column, *grid);
+                (out.labels, out.dropped) = (series.labels, series.dropped);
+            }
+        }
+        match &mut self.leaf {
+            Leaf::Ready => {}
+            Leaf::Select { windows, pick, span } => {
+                if *pick == Pick::Totals {
+                    totals_only(&mut self.columns);
+                }
+                let mut found = Findings::default();
+                select(&self.columns, windows, *pick, &mut out.column, &mut found);
+                range_histogram::note(found, out.labels.metric(), *span, notes);
+            }
+            Leaf::Range(function) => {
+                if function.totals {
+                    totals_only(&mut self.columns);
+                }
+                self.samples.take(&mut self.columns, self.rules.with_starts);
+                function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
+                note_gauges(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+            }
+            Leaf::Subquery { function, .. } => {
+                function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
+                note_gauges(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+            }
+        }
+        if self.leaf.drops_names() {
+            remove_name(out, self.rules.removal, false);
+        }
+        Ok(())
+    }
+
+    /// Counts the samples used for the most recent series. Call it before applying the stages.
+    pub fn count(&self, series: &Series, counts: &mut SampleCounts) {
+        match &self.leaf {
+            Leaf::Ready => {}
+            Leaf::Select { windows, .. } => counts.selected(self.node, windows.grid, &series.column),
+            Leaf::Range(function) => counts.windowed(self.node, &function.windows, &self.samples, true),
+            Leaf::Subquery { function, .. } => counts.windowed(self.node, &function.windows, &self.samples, false),
+        }
+    }
+
+    /// Applies all stages; returns `false` if no samples remain.
+    pub fn stage(&self, series: &mut Series, notes: &mut Annotations) -> bool {
+        if series.column.is_empty() {
+            return false;
+        }
+        self.stages.iter().for_each(|stage| self.apply(stage, series, notes));
+        self.stages.is_empty() || !series.column.is_empty()
+    }
+
+    /// Applies one stage, including its name removal.
+    pub fn apply(&self, stage: &Stage, series: &mut Series, notes: &mut Annotations) {
+        stage.apply(series, notes);
+        if stage.drops_name() {
+            remove_name(series, self.rules.removal, stage.keeps_metadata());
+        }
+    }
+}
+
+fn remove_name(series: &mut Series, removal: NameRemoval, keep_metadata: bool) {
+    match removal {
+        NameRemoval::Delayed => series.dropped = true,
+        NameRemoval::AtOnce if keep_metadata => series.labels = drop_name(&series.labels),
+        NameRemoval::AtOnce => series.labels = drop_reserved(&series.labels),
+    }
+}
+
+/// Adds an info annotation if `rate` or `increase` is applied to a metric that does not look like a counter.
+fn note_gauges(
+    function: &RangeFunction,
+    series: &Series,
+    last: &mut String,
+    type_labels: bool,
+    notes: &mut Annotations,
+) {
+    if !matches!(function.function, FunctionName::Rate | FunctionName::Increase) {
+        return;
+    }
+    let metric = series.labels.metric();
+    let counter_name = ["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix));
+    let has_floats = |c: &Column| c.values.iter().any(|v| !is_absent(*v));
+    if metric.is_empty() || (!type_labels && (counter_name || *last == metric)) || !has_floats(&series.column) {
+        return;
+    }
+    if !type_labels {
+        metric.clone_into(last);
+        let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
+        notes.info(function.span, format!("{text} {}", Quoted(metric)));
+        return;
+    }
+    let declared = series.labels.get(TYPE_LABEL);
+    if declared != "counter" && declared != "histogram" {
+        let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
+        notes.info(function.span, format!("{text}, got {}: {}", Quoted(declared), Quoted(metric)));
+    }
+}

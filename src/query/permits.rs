@@ -1,0 +1,249 @@
+//! A semaphore that serves tenants round-robin, so that a busy tenant cannot starve the others.
+//!
+//! *Invariants:*
+//! - The number of permits is fixed, and no request waits while one is free.
+//! - Each released permit goes to the next waiting tenant; a tenant's own requests are served in order.
+//! - A dropped waiter leaves the queue.
+//! - When the queue is full, the tenant with the most waiters loses its newest one, or has its new request rejected.
+//!
+//! *Not here:* the work done under a permit (`query::job`, `query::remote::heads_server`).
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::error::{Error, Kind};
+use crate::model::TenantId;
+
+#[derive(Debug)]
+pub(super) struct FairSemaphore {
+    /// Maximum number of waiters.
+    queue: usize,
+    state: Mutex<SemaphoreState>,
+}
+
+#[derive(Debug)]
+struct SemaphoreState {
+    free: usize,
+    waiting: usize,
+    next: u64,
+    /// Tenants with waiters, next to be served first.
+    turns: VecDeque<TenantId>,
+    /// Each tenant's waiters, oldest first: sequence number and wake-up channel.
+    queues: HashMap<TenantId, VecDeque<(u64, oneshot::Sender<()>)>>,
+}
+
+/// A permit, released on drop.
+#[derive(Debug)]
+pub(super) struct FairPermit(Arc<FairSemaphore>);
+
+/// A queued request, which leaves the queue on drop.
+struct PermitWaiter<'a> {
+    permits: &'a FairSemaphore,
+    tenant: &'a TenantId,
+    number: u64,
+    /// Signals that the permit was granted; closed if the waiter was evicted.
+    granted: oneshot::Receiver<()>,
+}
+
+impl FairSemaphore {
+    /// Creates a semaphore with `permits` permits and capacity for `queue` waiters.
+    pub(super) fn new(permits: usize, queue: usize) -> Arc<Self> {
+        let state =
+            SemaphoreState { free: permits, waiting: 0, next: 0, turns: VecDeque::new(), queues: HashMap::new() };
+        Arc::new(Self { queue, state: Mutex::new(state) })
+    }
+
+    /// Waits for a permit, or fails if the queue is full. Dropping the future leaves the queue.
+    pub(super) async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
+        let Some(mut waiting) = self.enter(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
+        match (&mut waiting.granted).await {
+            Ok(()) => Ok(FairPermit(Arc::clone(self))),
+            Err(_) => Err(self.full()),
+        }
+    }
+
+    /// Takes a free permit (`None`) or joins the queue.
+    fn enter<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<PermitWaiter<'a>>, Error> {
+        let mut state = self.state.lock();
+        if state.free > 0 {
+            state.free -= 1;
+            return Ok(None);
+        }
+        if state.waiting >= self.queue && !state.evict_waiter(tenant) {
+            return Err(self.full());
+        }
+        let (grant, granted) = oneshot::channel();
+        let number = state.next;
+        state.next += 1;
+        state.waiting += 1;
+        if !state.queues.contains_key(tenant) {
+            state.turns.push_back(tenant.clone());
+        }
+        state.queues.entry(tenant.clone()).or_default().push_back((number, grant));
+        Ok(Some(PermitWaiter { permits: self, tenant, number, granted }))
+    }
+
+    fn full(&self) -> Error {
+        let message = format!("{} queries are queued on this node (query.max_queued): try again later", self.queue);
+        Error::new(Kind::Unavailable, message)
+    }
+}
+
+impl SemaphoreState {
+    /// Hands a released permit to the next waiter.
+    fn release(&mut self) {
+        while let Some(tenant) = self.turns.pop_front() {
+            let Some(queue) = self.queues.get_mut(&tenant) else { continue };
+            let first = queue.pop_front();
+            if queue.is_empty() {
+                self.queues.remove(&tenant);
+            } else {
+                self.turns.push_back(tenant);
+            }
+            if let Some((_, grant)) = first {
+                self.waiting -= 1;
+                // Cannot fail: a waiter leaves the queue before its receiver is dropped.
+                let _ = grant.send(());
+                return;
+            }
+        }
+        self.free += 1;
+    }
+
+    /// Evicts the newest waiter of the tenant with the longest queue, unless `tenant`'s queue would be as long.
+    fn evict_waiter(&mut self, tenant: &TenantId) -> bool {
+        let own = self.queues.get(tenant).map_or(0, VecDeque::len);
+        let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
+        let Some(longest) = longest.filter(|(_, queue)| queue.len() > own + 1).map(|(tenant, _)| tenant.clone()) else {
+            return false;
+        };
+        let last = self.queues.get_mut(&longest).and_then(VecDeque::pop_back);
+        self.waiting -= usize::from(last.is_some());
+        last.is_some()
+    }
+
+    /// Removes a waiter; returns `false` if it was no longer queued.
+    fn leave(&mut self, tenant: &TenantId, number: u64) -> bool {
+        let Some(queue) = self.queues.get_mut(tenant) else { return false };
+        let Ok(at) = queue.binary_search_by_key(&number, |(number, _)| *number) else { return false };
+        queue.remove(at);
+        self.waiting -= 1;
+        if queue.is_empty() {
+            self.queues.remove(tenant);
+            self.turns.retain(|other| other != tenant);
+        }
+        true
+    }
+}
+
+impl Drop for PermitWaiter<'_> {
+    fn drop(&mut self) {
+        let mut state = self.permits.state.lock();
+        // The waiter may have been granted a permit since it was last polled.
+        if !state.leave(self.tenant, self.number) && self.granted.try_recv().is_ok() {
+            state.release();
+        }
+    }
+}
+
+impl Drop for FairPermit {
+    fn drop(&mut self) {
+        self.0.state.lock().release();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::Future;
+    use std::pin::Pin;
+
+    use futures::poll;
+
+    use super::*;
+
+    type Acquiring = Pin<Box<dyn Future<Output = Result<FairPermit, Error>>>>;
+
+    /// Starts acquiring a permit and polls once, so that the request is queued.
+    async fn enqueue(permits: &Arc<FairSemaphore>, tenant: &str) -> Acquiring {
+        let (permits, tenant) = (Arc::clone(permits), TenantId::new(tenant).unwrap());
+        let mut taking: Acquiring = Box::pin(async move { permits.acquire(&tenant).await });
+        assert!(poll!(&mut taking).is_pending());
+        taking
+    }
+
+    /// Passes one permit through all waiters and returns their names in the order served.
+    async fn order(mut permit: FairPermit, mut waiting: Vec<(&'static str, Acquiring)>) -> Vec<&'static str> {
+        let mut order = Vec::new();
+        while !waiting.is_empty() {
+            drop(permit);
+            let mut next = None;
+            for (at, (_, taking)) in waiting.iter_mut().enumerate() {
+                if let std::task::Poll::Ready(taken) = poll!(taking) {
+                    assert!(next.replace((at, taken.unwrap())).is_none(), "permit granted twice");
+                }
+            }
+            let (at, taken) = next.expect("a released permit goes to a waiter");
+            (permit, _) = (taken, order.push(waiting.remove(at).0));
+        }
+        assert_eq!(permit.0.state.lock().free, 0);
+        order
+    }
+
+    async fn one_taken(queue: usize) -> (Arc<FairSemaphore>, FairPermit) {
+        let permits = FairSemaphore::new(1, queue);
+        let permit = permits.acquire(&TenantId::anonymous()).await.unwrap();
+        (permits, permit)
+    }
+
+    async fn enqueue_all(permits: &Arc<FairSemaphore>, names: &[&'static str]) -> Vec<(&'static str, Acquiring)> {
+        let mut waiting = Vec::new();
+        for name in names {
+            waiting.push((*name, enqueue(permits, &name[..1]).await));
+        }
+        waiting
+    }
+
+    #[tokio::test]
+    async fn tenants_are_served_round_robin_and_in_order() {
+        let (permits, permit) = one_taken(100).await;
+        let waiting = enqueue_all(&permits, &["a1", "a2", "a3", "a4", "b1", "b2", "c1"]).await;
+        assert_eq!(order(permit, waiting).await, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
+        let (permits, permit) = one_taken(100).await;
+        let waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
+        assert_eq!(order(permit, waiting).await, ["a1", "a2", "a3"], "one tenant alone");
+    }
+
+    #[tokio::test]
+    async fn a_dropped_waiter_leaves_the_queue_and_returns_its_permit() {
+        let (permits, permit) = one_taken(100).await;
+        let mut waiting = enqueue_all(&permits, &["a1", "a2", "b1", "b2"]).await;
+        drop(waiting.remove(2));
+        assert_eq!(permits.state.lock().waiting, 3);
+        // The permit goes to a1, which is never polled again.
+        drop(permit);
+        drop(waiting.remove(0));
+        let (name, mut taking) = waiting.remove(1);
+        let std::task::Poll::Ready(Ok(permit)) = poll!(&mut taking) else { panic!("{name} is next") };
+        assert_eq!(order(permit, waiting).await, ["a2"]);
+        let state = permits.state.lock();
+        assert_eq!((state.free, state.waiting, state.turns.len(), state.queues.len()), (1, 0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn a_full_queue_evicts_from_the_busiest_tenant() {
+        let (permits, permit) = one_taken(3).await;
+        let mut waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
+        let refused = permits.acquire(&TenantId::new("a").unwrap()).await.unwrap_err();
+        assert_eq!(refused.kind, Kind::Unavailable);
+        assert!(refused.message.contains("query.max_queued"), "{refused}");
+        waiting.push(("b1", enqueue(&permits, "b").await));
+        let (_, mut last) = waiting.remove(2);
+        assert!(matches!(poll!(&mut last), std::task::Poll::Ready(Err(_))));
+        drop(last);
+        assert!(permits.acquire(&TenantId::new("b").unwrap()).await.is_err(), "two and one is as even as it gets");
+        assert_eq!(order(permit, waiting).await, ["a1", "b1", "a2"]);
+    }
+}

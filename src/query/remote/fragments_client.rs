@@ -1,0 +1,345 @@
+//! Pushes aggregations down to the nodes that hold the heads, and merges the partial results.
+//!
+//! *Invariants:*
+//! - The result, annotations included, is bit-identical to local evaluation. If that cannot be guaranteed, or anything
+//!   fails, the query falls back to local evaluation, which determines any error.
+//! - Each shard is evaluated by one node.
+//! - Remote evaluation is cancelled when the query stops waiting.
+//! - Received data is charged to the query before it is decompressed.
+//!
+//! *Not here:* the serving side (`query::remote::fragments_server`), which aggregations merge (`promql::plan`), merging
+//! (`promql::exec`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::future::join_all;
+use futures::stream::BoxStream;
+
+use super::heads_client::{ChargeGuard, MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
+use super::wire::decompress;
+use crate::error::{Error, HasKind, Kind};
+use crate::meta;
+use crate::model::{NodeId, ShardId};
+use crate::peers::PeerError;
+use crate::promql::exec::Times;
+use crate::promql::exec::partial::{self, Partial, Partials, Reader, Shape};
+use crate::promql::exec::result::QueryResult;
+use crate::promql::plan::{Fragment, Op, Plan};
+use crate::proto::v1::failure::Kind as FailureKind;
+use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
+use crate::query::budget::QueryBudget;
+use crate::query::frontend::QueryEvaluator;
+use crate::query::heads::LocalShards;
+use crate::query::metrics::Distribution;
+use crate::query::partitions::{Partitions, only_map};
+use crate::query::querier::{Querier, RestrictedSource};
+
+/// Sends an `Evaluate` request to a node.
+pub type EvaluateRpc =
+    Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
+
+/// Requests the fragments of one query from other nodes.
+struct FragmentClient<'a> {
+    call: &'a EvaluateRpc,
+    /// Template; the shard list is filled in per node.
+    request: EvaluateRequest,
+    shapes: Vec<Shape>,
+    map: meta::ShardMap,
+    budget: &'a QueryBudget,
+}
+
+impl QueryEvaluator<'_> {
+    /// Evaluates a plan with pushdown for shards that have no local replica. Returns `None` if pushdown does not apply
+    /// or fails.
+    pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
+        let call = self.source.querier.evaluate.clone()?;
+        // Remote nodes evaluate a shard completely or not at all.
+        let is_local_only =
+            self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
+        let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
+        if fragments.is_empty() {
+            return None;
+        }
+        let local = self.runtime.block_on(self.source.local());
+        let (map, missing) = self.source.querier.missing(local)?;
+        let local = local.restricted(Partitions::of(map, |shard| !missing.contains(&shard)))?;
+        let budget = &self.active.budget;
+        let held = budget.held();
+        let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
+        let client = FragmentClient {
+            call: &call,
+            request: self.request(plan, &fragments, map),
+            shapes: shapes(plan, &fragments),
+            map,
+            budget,
+        };
+        let source = RestrictedSource { source: &self.source, local, requests };
+        let fetched = async {
+            let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
+            fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
+        };
+        let needed: Vec<_> = missing.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
+        let others = self
+            .source
+            .querier
+            .remote
+            .unless_quorum_lost(&needed, self.source.querier.fetch_partials(&client, missing));
+        let both = async { futures::try_join!(fetched, others) };
+        let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
+            self.active.record_cost(|s| s.prepare += self.timer.next());
+            let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
+            let parts = (fetched, by_fragment(&fragments, responses));
+            let result = self.engine.evaluate_with(plan, parts, times, cancel, Some(meter));
+            result.map_err(|e| Error::new(e.kind(), e.to_string()))
+        });
+        match result {
+            Ok(result) => {
+                self.metrics.distributed(Distribution::Merged);
+                Some(result)
+            }
+            Err(e) => {
+                tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
+                self.metrics.distributed(Distribution::Whole);
+                budget.set_held(held);
+                None
+            }
+        }
+    }
+
+    fn request(&self, plan: &Plan, fragments: &[Fragment], map: meta::ShardMap) -> EvaluateRequest {
+        let (options, language) = (self.engine.options(), self.language);
+        EvaluateRequest {
+            version: partial::VERSION,
+            tenant: self.source.tenant.as_str().to_owned(),
+            query: self.ast.text.to_string(),
+            start: plan.grid.start,
+            end: plan.grid.end,
+            step: plan.grid.step,
+            lookback: options.lookback,
+            experimental_functions: language.experimental_functions,
+            extended_range_selectors: language.extended_range_selectors,
+            fill_modifiers: language.fill_modifiers,
+            delayed_name_removal: options.delayed_name_removal,
+            use_start_timestamps: options.use_start_timestamps,
+            type_and_unit_labels: options.type_and_unit_labels,
+            nodes: fragments.iter().map(|f| f.node.0).collect(),
+            epoch: map.epoch.0,
+            shards: map.shards,
+            of: Vec::new(),
+            max_samples: options.limits.max_samples as u64,
+            max_bytes: options.limits.max_bytes as u64,
+        }
+    }
+}
+
+/// Returns the cell shape of each fragment.
+pub(crate) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
+    let shape = |f: &Fragment| match &plan.node(f.node).op {
+        Op::Aggregate { op, .. } => Shape { op: *op, steps: plan.node(f.node).grid.len() },
+        _ => unreachable!("BUG: a fragment ends with an aggregation"),
+    };
+    fragments.iter().map(shape).collect()
+}
+
+/// Regroups responses by fragment. Each response holds all fragments in order.
+fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials {
+    let mut all: Partials = fragments.iter().map(|f| (f.node, Vec::new())).collect();
+    for response in responses {
+        for (fragment, partial) in fragments.iter().zip(response) {
+            all.entry(fragment.node).or_default().push(partial);
+        }
+    }
+    all
+}
+
+impl Querier {
+    /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
+    /// live.
+    fn missing(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
+        let map = only_map(&self.meta.current())?;
+        let missing: BTreeSet<ShardId> = map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
+        (!missing.is_empty()).then_some((map, missing))
+    }
+
+    /// Fetches partial results for the `missing` shards, retrying on other nodes after a failure.
+    async fn fetch_partials(
+        &self,
+        client: &FragmentClient<'_>,
+        mut missing: BTreeSet<ShardId>,
+    ) -> Result<Vec<Vec<Partial>>, Error> {
+        let (mut responses, mut failed) = (Vec::new(), BTreeSet::new());
+        while !missing.is_empty() {
+            let assigned = assign_shards(&self.meta.current(), client.map, &missing, &failed, &self.remote.avoided())?;
+            let calls = assigned
+                .into_iter()
+                .map(|(node, shards)| async move { (client.call(node, &shards).await, node, shards) });
+            for (response, node, shards) in join_all(calls).await {
+                match response {
+                    Ok(response) => {
+                        missing.retain(|shard| !shards.contains(shard));
+                        responses.push(response);
+                    }
+                    Err(RemoteReadError::Fatal(e)) => return Err(e),
+                    Err(RemoteReadError::Retryable(e)) => {
+                        tracing::debug!(%node, error = %e, "node failed to evaluate a query fragment");
+                        failed.insert(node);
+                        self.remote.avoid(node);
+                    }
+                }
+            }
+        }
+        Ok(responses)
+    }
+}
+
+/// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. An avoided node gets only the
+/// shards that no other node has.
+fn assign_shards(
+    state: &meta::State,
+    map: meta::ShardMap,
+    missing: &BTreeSet<ShardId>,
+    failed: &BTreeSet<NodeId>,
+    avoided: &BTreeSet<NodeId>,
+) -> Result<BTreeMap<NodeId, Vec<ShardId>>, Error> {
+    let mut left = missing.clone();
+    let mut assigned = BTreeMap::new();
+    while let Some(first) = left.first().copied() {
+        let nodes_of = |shard: ShardId| {
+            let nodes = nodes_of(state, meta::shard_group(map.epoch, shard), false).into_iter();
+            let (others, preferred): (Vec<NodeId>, Vec<NodeId>) =
+                nodes.filter(|node| !failed.contains(node)).partition(|node| avoided.contains(node));
+            if preferred.is_empty() { others } else { preferred }
+        };
+        let has = |node: NodeId| left.iter().copied().filter(move |shard| nodes_of(*shard).contains(&node));
+        // Reversed because `max_by_key` returns the last of equal elements.
+        let Some(node) = nodes_of(first).into_iter().rev().max_by_key(|node| has(*node).count()) else {
+            return Err(Error::new(Kind::Unavailable, format!("no node evaluates shard {}", first.0)));
+        };
+        let shards: Vec<ShardId> = has(node).collect();
+        left.retain(|shard| !shards.contains(shard));
+        assigned.insert(node, shards);
+    }
+    Ok(assigned)
+}
+
+impl FragmentClient<'_> {
+    /// Fetches one node's partial results for `shards`.
+    async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
+        let of = shards.iter().map(|shard| shard.0).collect();
+        let mut pieces = (self.call)(node, EvaluateRequest { of, ..self.request.clone() });
+        let mut held = ChargeGuard::new(self.budget);
+        let mut reader = Reader::new(self.shapes.clone());
+        while let Some(piece) = next(&mut pieces, self.budget, MAX_IDLE_POLLS[0]).await? {
+            let piece = piece.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
+            if let Some(failure) = piece.failure {
+                return Err(classify_failure(node, &failure));
+            }
+            let bytes = piece.data.len() as u64 + u64::from(piece.raw_bytes);
+            held.charge(bytes).map_err(RemoteReadError::Fatal)?;
+            let data = decompress(&piece.data, piece.raw_bytes).map_err(|e| unreadable(node, &e))?;
+            reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
+            held.release(bytes);
+        }
+        let partials =
+            reader.finish().map_err(|e| RemoteReadError::Retryable(Error::new(Kind::Unavailable, e.to_string())))?;
+        self.check(&partials, shards).map_err(|e| unreadable(node, &e))?;
+        held.keep();
+        Ok(partials)
+    }
+
+    /// Checks that all cells belong to requested shards.
+    fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
+        for (partial, shape) in partials.iter().zip(&self.shapes) {
+            let is_requested = |partition: u32| match shape.op.depends_on_order() {
+                true => shards.contains(&ShardId(partition)),
+                false => partition == 0,
+            };
+            if let Some(row) = partial.rows.iter().find(|row| !is_requested(row.partition)) {
+                return Err(format!("shard {} was not requested", row.partition));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn unreadable(node: NodeId, e: &dyn std::fmt::Display) -> RemoteReadError {
+    RemoteReadError::Fatal(Error::new(
+        Kind::Corrupt,
+        format!("node {node} sent a partial result that cannot be read: {e}"),
+    ))
+}
+
+/// Classifies a failure by whether another node is worth trying.
+fn classify_failure(node: NodeId, failure: &Failure) -> RemoteReadError {
+    let error = Error::new(Kind::Unavailable, format!("node {node}: {}", failure.message));
+    match failure.kind() {
+        FailureKind::Unavailable | FailureKind::NotFound => RemoteReadError::Retryable(error),
+        _ => RemoteReadError::Fatal(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::meta::{Placement, ShardMap, shard_group};
+    use crate::model::Epoch;
+    use crate::raft::ReplicaId;
+
+    /// Builds a meta state; `placed` lists the nodes of each shard.
+    fn state(placed: &[&[u64]]) -> (meta::State, ShardMap) {
+        let map = ShardMap { epoch: Epoch(1), shards: placed.len() as u32 };
+        let mut state = meta::State { epochs: vec![map], ..meta::State::default() };
+        for (shard, nodes) in map.ids().zip(placed) {
+            let replicas = nodes.iter().map(|n| (ReplicaId(u64::from(shard.0) * 10 + n), NodeId(*n))).collect();
+            state.groups.insert(shard_group(map.epoch, shard), Placement { replicas, ..Placement::default() });
+        }
+        (state, map)
+    }
+
+    fn assigned(placed: &[&[u64]], missing: &[u32], failed: &[u64]) -> Result<Vec<(u64, Vec<u32>)>, String> {
+        assigned_avoiding(&[], placed, missing, failed)
+    }
+
+    fn assigned_avoiding(
+        avoided: &[u64],
+        placed: &[&[u64]],
+        missing: &[u32],
+        failed: &[u64],
+    ) -> Result<Vec<(u64, Vec<u32>)>, String> {
+        let (state, map) = state(placed);
+        let missing = missing.iter().copied().map(ShardId).collect();
+        let [failed, avoided] = [failed, avoided].map(|nodes| nodes.iter().copied().map(NodeId).collect());
+        let assigned = assign_shards(&state, map, &missing, &failed, &avoided).map_err(|e| e.message)?;
+        Ok(assigned.into_iter().map(|(node, shards)| (node.0, shards.iter().map(|s| s.0).collect())).collect())
+    }
+
+    #[test]
+    fn shards_are_assigned_once_and_to_few_nodes() {
+        let placed: [&[u64]; 4] = [&[1, 2], &[2, 3], &[3, 4], &[2, 4]];
+        assert_eq!(assigned(&placed, &[0, 1, 3], &[]).unwrap(), [(2, vec![0, 1, 3])]);
+        let two = assigned(&placed, &[0, 1, 2, 3], &[]).unwrap();
+        assert_eq!(two.len(), 2);
+        let mut all: Vec<u32> = two.into_iter().flat_map(|(_, shards)| shards).collect();
+        all.sort_unstable();
+        assert_eq!(all, [0, 1, 2, 3]);
+    }
+
+    #[test]
+    fn failed_nodes_are_skipped_until_a_shard_has_none_left() {
+        let placed: [&[u64]; 2] = [&[1, 2], &[2, 3]];
+        assert_eq!(assigned(&placed, &[0, 1], &[2]).unwrap(), [(1, vec![0]), (3, vec![1])]);
+        assert_eq!(assigned(&placed, &[0, 1], &[2, 3]).unwrap_err(), "no node evaluates shard 1");
+        assert_eq!(assigned(&[&[]], &[0], &[]).unwrap_err(), "no node evaluates shard 0");
+    }
+
+    #[test]
+    fn an_avoided_node_is_the_last_resort() {
+        let placed: [&[u64]; 3] = [&[2], &[1, 2], &[2, 3]];
+        assert_eq!(
+            assigned_avoiding(&[2], &placed, &[0, 1, 2], &[]).unwrap(),
+            [(1, vec![1]), (2, vec![0]), (3, vec![2])]
+        );
+        assert_eq!(assigned_avoiding(&[2], &placed, &[1], &[1]).unwrap(), [(2, vec![1])]);
+    }
+}

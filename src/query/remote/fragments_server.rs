@@ -1,0 +1,202 @@
+//! Evaluates query fragments for other nodes, over shards that have a local replica.
+//!
+//! *Invariants:*
+//! - Fragments use the same engine, heads, blocks and node budget as local queries.
+//! - Replicas wait for a read index, so every write acknowledged before the request is visible.
+//! - A fragment reads no data from other nodes, so two nodes never wait for each other.
+//! - The caller receives a message at least every [`KEEPALIVE_INTERVAL`]; dropping the stream cancels the evaluation.
+//!
+//! *Not here:* the client side (`query::remote::fragments_client`), the connection (`api::grpc`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use tokio::runtime::Handle;
+
+use super::fragments_client::{EvaluateRpc, shapes};
+use super::heads_server::failure_of;
+use super::wire::compress;
+use crate::error::{Error, HasKind, Kind};
+use crate::meta::ShardMap;
+use crate::model::{Epoch, ShardId, StepGrid, TenantId};
+use crate::peers::{Peers, failed};
+use crate::promql::exec::control::Limits;
+use crate::promql::exec::partial;
+use crate::promql::exec::{Engine, EngineOptions, Times};
+use crate::promql::plan::{Fragment, Plan};
+use crate::promql::{ParseOptions, parse_within};
+use crate::proto::v1::{EvaluatePiece, EvaluateRequest};
+use crate::query::active::{ActiveQuery, QueryJob, QueryKind};
+use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
+use crate::query::job::JobOutput;
+use crate::query::partitions::{Partitions, only_map};
+use crate::query::querier::{Querier, RestrictedSource};
+
+/// Interval between empty messages while a fragment is being evaluated.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Encoded partial results, which stay charged until they are sent.
+type EncodedPartials = JobOutput<Vec<Vec<u8>>>;
+
+enum FragmentStreamState {
+    Working(BoxFuture<'static, Result<EncodedPartials, Error>>),
+    Sending(std::vec::IntoIter<Vec<u8>>, Arc<ActiveQuery>),
+    Finished,
+}
+
+impl Queries {
+    /// Serves another node's `Evaluate` request. The last message may carry a failure.
+    pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluatePiece> {
+        let own = Arc::clone(self);
+        let work = async move { own.partials(request).await }.boxed();
+        stream::unfold(FragmentStreamState::Working(work), serve).boxed()
+    }
+
+    async fn partials(&self, request: EvaluateRequest) -> Result<EncodedPartials, Error> {
+        let requested = FragmentRequest::of(request, self.options.limits)?;
+        let engine = Engine::new(requested.options).with_helpers(Arc::clone(&self.helpers));
+        let (tenant, text, times) =
+            (requested.tenant.clone(), requested.text.clone(), Some(Times::Range(requested.grid)));
+        let job = QueryJob { tenant, kind: QueryKind::Fragment, text, times };
+        let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
+            let before = active.budget.held();
+            let pieces = requested.pieces(&engine, querier, active, runtime)?;
+            active.budget.set_held(before + pieces.iter().map(|p| p.len() as u64).sum::<u64>());
+            Ok(pieces)
+        };
+        self.job(job, None, work).await
+    }
+}
+
+async fn serve(state: FragmentStreamState) -> Option<(EvaluatePiece, FragmentStreamState)> {
+    let (mut pieces, active) = match state {
+        FragmentStreamState::Working(mut work) => match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
+            Err(_) => return Some((EvaluatePiece::default(), FragmentStreamState::Working(work))),
+            Ok(Ok(JobOutput { value, active })) => (value.into_iter(), active),
+            Ok(Err(e)) => {
+                let failure = Some(failure_of(&e));
+                return Some((EvaluatePiece { failure, ..EvaluatePiece::default() }, FragmentStreamState::Finished));
+            }
+        },
+        FragmentStreamState::Sending(pieces, active) => (pieces, active),
+        FragmentStreamState::Finished => return None,
+    };
+    let (data, raw_bytes) = compress(pieces.next()?);
+    Some((EvaluatePiece { data, raw_bytes, failure: None }, FragmentStreamState::Sending(pieces, active)))
+}
+
+/// A validated `EvaluateRequest`.
+struct FragmentRequest {
+    tenant: TenantId,
+    text: String,
+    grid: StepGrid,
+    language: ParseOptions,
+    options: EngineOptions,
+    nodes: Vec<u32>,
+    map: ShardMap,
+    of: Vec<u32>,
+}
+
+impl FragmentRequest {
+    fn of(request: EvaluateRequest, own: Limits) -> Result<Self, Error> {
+        let invalid = |message: String| Error::new(Kind::Invalid, message);
+        if request.version != partial::VERSION {
+            let message = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
+            return Err(Error::new(Kind::Unavailable, message));
+        }
+        let tenant = TenantId::new(&request.tenant).map_err(invalid)?;
+        let EvaluateRequest { start, end, step, .. } = request;
+        if step < 1 || end < start || request.lookback < 0 {
+            let message = format!("steps from {start} to {end} by {step}, lookback {}", request.lookback);
+            return Err(invalid(message));
+        }
+        let language = ParseOptions {
+            experimental_functions: request.experimental_functions,
+            extended_range_selectors: request.extended_range_selectors,
+            fill_modifiers: request.fill_modifiers,
+            long_patterns: true,
+        };
+        let capped =
+            |requested: u64, own: usize| usize::try_from(requested).map_or(own, |requested| requested.min(own));
+        let limits = Limits {
+            max_samples: capped(request.max_samples, own.max_samples),
+            max_bytes: capped(request.max_bytes, own.max_bytes),
+        };
+        let options = EngineOptions {
+            lookback: request.lookback,
+            limits,
+            delayed_name_removal: request.delayed_name_removal,
+            use_start_timestamps: request.use_start_timestamps,
+            type_and_unit_labels: request.type_and_unit_labels,
+            ..EngineOptions::default()
+        };
+        let (grid, text) = (StepGrid { start, end, step }, request.query);
+        let map = ShardMap { epoch: Epoch(request.epoch), shards: request.shards };
+        Ok(Self { tenant, text, grid, language, options, nodes: request.nodes, map, of: request.of })
+    }
+
+    /// Evaluates the requested fragments and encodes their partial results.
+    fn pieces(
+        &self,
+        engine: &Engine,
+        querier: &Arc<Querier>,
+        active: &Arc<ActiveQuery>,
+        runtime: &Handle,
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        let failed = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
+        let (plan, fragments) = self.plan(engine, active)?;
+        let source = querier.source(active);
+        let local = runtime.block_on(source.local());
+        let only = Partitions::of(self.map, |shard| self.of.contains(&shard.0));
+        let known =
+            only_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
+        let absent = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
+        let local = local.restricted(only).filter(|_| known).ok_or_else(absent)?;
+        let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
+        let source = RestrictedSource { source: &source, local, requests };
+        let wanted = |request| fragments.iter().any(|f| f.request == request);
+        let fetched = runtime.block_on(engine.fetch_some(&source, &plan, wanted, &active.cancel)).map_err(failed)?;
+        let meter = Some(Arc::clone(&active.budget) as _);
+        let partials = engine.partials(&plan, &fragments, fetched, &active.cancel, meter).map_err(failed)?;
+        active.record_cost(|s| {
+            s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
+            s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
+        });
+        // Encoding holds the rows in memory twice.
+        let bytes =
+            partials.iter().zip(shapes(&plan, &fragments)).flat_map(|(p, of)| p.rows.iter().map(move |r| r.bytes(of)));
+        active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
+        partial::pieces(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
+    }
+
+    /// Plans the query and finds the requested fragments.
+    fn plan(&self, engine: &Engine, active: &ActiveQuery) -> Result<(Plan, Vec<Fragment>), Error> {
+        let invalid = |e: &dyn std::fmt::Display| Error::new(Kind::Invalid, e.to_string());
+        let max_ast_bytes = self.options.limits.max_bytes / AST_BUDGET_DIVISOR;
+        let read =
+            active.budget.with_temporary_charge(|admit| parse_within(&self.text, self.language, max_ast_bytes, admit));
+        let ast = read?.map_err(|e| invalid(&e))?;
+        active.budget.charge((ast.heap_bytes() + PLAN_BYTES_PER_NODE * ast.nodes.len()) as u64)?;
+        let plan = engine.plan(&ast, Times::Range(self.grid)).map_err(|e| invalid(&e))?;
+        let all = plan.fragments();
+        let find = |node: &u32| all.iter().find(|f| f.node.0 == *node).copied();
+        let fragments: Option<Vec<Fragment>> = self.nodes.iter().map(find).collect();
+        let other = || Error::new(Kind::Unavailable, "the query is planned in another way here");
+        fragments.map(|fragments| (plan, fragments)).ok_or_else(other)
+    }
+}
+
+/// Returns an [`EvaluateRpc`] that uses the peer connections.
+pub fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
+    Arc::new(move |node, request| {
+        let client = peers.client(node);
+        let pieces = async move {
+            let reply = client?.evaluate(request).await.map_err(failed(node))?;
+            Ok(reply.into_inner().map(move |piece| piece.map_err(failed(node))))
+        };
+        pieces.into_stream().try_flatten().boxed()
+    })
+}

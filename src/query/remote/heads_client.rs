@@ -1,0 +1,343 @@
+//! Fetches parts of heads from the nodes that hold them.
+//!
+//! *Invariants:*
+//! - A part is returned complete or not at all.
+//! - Received data is charged to the query before it is decompressed, and released with the part.
+//! - When the query ends the stream is dropped, which cancels the remote work.
+//! - An unreachable node only delays the query if another node has a replica, and is then tried last for a while.
+//! - Reads do not wait for a shard that has lost its majority.
+//!
+//! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::try_join_all;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+
+use super::quorum::QuorumWatcher;
+use super::wire::{self, request_of};
+use crate::env::Clock;
+use crate::error::{Error, HasKind, Kind};
+use crate::head::{Head, PartReader};
+use crate::meta::{self, Views};
+use crate::model::NodeId;
+use crate::peers::PeerError;
+use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
+use crate::query::budget::QueryBudget;
+use crate::query::heads::HeadQuery;
+use crate::raft::GroupId;
+
+/// Back-off between rounds of trying every replica: about five seconds in total.
+const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
+/// After this long, no round beyond the second starts: a reachable node that cannot read may be slow to fail.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a waiting query checks for cancellation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Polls without a message before moving on to another node: in the first round, and in later rounds. A dead node is
+/// detected sooner, because its connection closes.
+pub(crate) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
+/// How long a failed node is tried last. A failure takes half a minute to detect if only the node's bucket is
+/// unavailable.
+const AVOID_DURATION: Duration = Duration::from_secs(60);
+
+/// Sends a `ReadHead` request to a node.
+pub type ReadHeadRpc =
+    Arc<dyn Fn(NodeId, ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, PeerError>> + Send + Sync>;
+
+/// Client for the heads on other nodes.
+pub struct RemoteHeads {
+    ask: ReadHeadRpc,
+    pauses_ms: &'static [u64],
+    clock: Arc<dyn Clock>,
+    /// If `None`, reads also wait for shards without a majority.
+    quorum: Option<QuorumWatcher>,
+    /// Time of each node's last failure.
+    avoided: Mutex<HashMap<NodeId, Duration>>,
+}
+
+/// A part of a shard's head.
+pub(crate) struct RemotePart<'b> {
+    pub(crate) group: GroupId,
+    pub(crate) flushed: u64,
+    pub(crate) table_version: Option<u64>,
+    pub(crate) sealed: bool,
+    pub(crate) head: Head,
+    _held: ChargeGuard<'b>,
+}
+
+/// Bytes charged until this is dropped.
+pub(crate) struct ChargeGuard<'b> {
+    budget: &'b QueryBudget,
+    bytes: u64,
+}
+
+impl<'b> ChargeGuard<'b> {
+    pub(crate) fn new(budget: &'b QueryBudget) -> Self {
+        Self { budget, bytes: 0 }
+    }
+
+    pub(crate) fn release(&mut self, bytes: u64) {
+        self.budget.release(bytes);
+        self.bytes -= bytes;
+    }
+
+    /// Leaves the bytes charged until the query ends.
+    pub(crate) fn keep(mut self) {
+        self.bytes = 0;
+    }
+
+    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
+        self.budget.charge(bytes)?;
+        self.bytes += bytes;
+        Ok(())
+    }
+}
+
+impl Drop for ChargeGuard<'_> {
+    fn drop(&mut self) {
+        self.budget.release(self.bytes);
+    }
+}
+
+/// The reason a request to a node failed.
+pub(crate) enum RemoteReadError {
+    /// Another node may succeed.
+    Retryable(Error),
+    /// Every node would fail the same way.
+    Fatal(Error),
+}
+
+impl RemoteHeads {
+    pub fn new(ask: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
+        Self { ask, pauses_ms: &BACKOFF_MS, clock, quorum: None, avoided: Mutex::default() }
+    }
+
+    /// Enables failing early on shards without a majority, probing nodes through `meta`.
+    pub fn watching(self, meta: meta::Client) -> Self {
+        Self { quorum: Some(QuorumWatcher::new(meta)), ..self }
+    }
+
+    /// Awaits `reading`, and probes the nodes meanwhile if it is slow.
+    pub(crate) async fn while_watched<T>(&self, reading: impl Future<Output = T>) -> T {
+        let Some(quorum) = &self.quorum else { return reading.await };
+        tokio::select! {
+            biased;
+            read = reading => read,
+            never = quorum.watch() => match never {},
+        }
+    }
+
+    /// Awaits `reading`, but fails if one of `groups` loses its majority first.
+    pub(crate) async fn unless_quorum_lost<T>(
+        &self,
+        groups: &[GroupId],
+        reading: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let Some(quorum) = &self.quorum else { return reading.await };
+        tokio::select! {
+            biased;
+            read = reading => read,
+            lost = quorum.lost(groups) => Err(lost),
+        }
+    }
+
+    /// Overrides the back-off between rounds.
+    pub fn with_pauses(self, pauses_ms: &'static [u64]) -> Self {
+        Self { pauses_ms, ..self }
+    }
+
+    /// Marks a node to be tried last for a while.
+    pub(crate) fn avoid(&self, node: NodeId) {
+        self.avoided.lock().insert(node, self.clock.monotonic());
+    }
+
+    /// The nodes that are currently tried last.
+    pub(crate) fn avoided(&self) -> BTreeSet<NodeId> {
+        let (now, mut avoided) = (self.clock.monotonic(), self.avoided.lock());
+        avoided.retain(|_, since| now.saturating_sub(*since) < AVOID_DURATION);
+        avoided.keys().copied().collect()
+    }
+
+    /// Like [`nodes_of`], with avoided nodes last.
+    fn candidates(&self, state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
+        let (mut nodes, avoided) = (nodes_of(state, group, all), self.avoided());
+        nodes.sort_by_key(|node| avoided.contains(node));
+        nodes
+    }
+
+    /// Fetches the parts of all `groups` concurrently and returns them in order. Omits a part if `may_skip` accepts its
+    /// error.
+    pub(crate) async fn parts<'b>(
+        &self,
+        groups: Vec<GroupId>,
+        query: HeadQuery<'_>,
+        budget: &'b QueryBudget,
+        meta: &Views,
+        may_skip: impl Fn(&Error) -> bool,
+    ) -> Result<Vec<RemotePart<'b>>, Error> {
+        let may_skip = &may_skip;
+        let part = |group| async move {
+            match self.unless_quorum_lost(&[group], self.part(group, query, budget, meta)).await {
+                Err(e) if may_skip(&e) => Ok(None),
+                part => part.map(Some),
+            }
+        };
+        Ok(try_join_all(groups.into_iter().map(part)).await?.into_iter().flatten().collect())
+    }
+
+    async fn part<'b>(
+        &self,
+        group: GroupId,
+        query: HeadQuery<'_>,
+        budget: &'b QueryBudget,
+        meta: &Views,
+    ) -> Result<RemotePart<'b>, Error> {
+        let (mut last, until) = (None, self.clock.monotonic() + RETRY_TIMEOUT);
+        for (round, pause) in self.pauses_ms.iter().copied().map(Some).chain([None]).enumerate() {
+            // The placement may have changed since the last round.
+            let state = meta.current();
+            for node in self.candidates(&state, group, round > 0) {
+                budget.check()?;
+                match self.part_of((node, group), query, budget, MAX_IDLE_POLLS[round.min(1)]).await {
+                    Ok(part) => return Ok(part),
+                    Err(RemoteReadError::Fatal(e)) => return Err(e),
+                    Err(RemoteReadError::Retryable(e)) => {
+                        tracing::debug!(%group, %node, error = %e, "remote head read failed");
+                        // A node that lacks this replica may still serve other shards.
+                        if e.kind != Kind::NotFound {
+                            self.avoid(node);
+                        }
+                        last = Some(format!("{}: {}", state.name_of(node), e.message));
+                    }
+                }
+            }
+            // Always run the second round, which has a longer idle timeout.
+            let should_retry = round == 0 || self.clock.monotonic() < until;
+            let Some(pause) = pause.filter(|_| should_retry) else { break };
+            sleep(Duration::from_millis(pause), budget).await?;
+        }
+        let reason = last.unwrap_or_else(|| "no node has a replica".to_owned());
+        Err(Error::new(Kind::Unavailable, format!("{} cannot be read: {reason}", group.name())))
+    }
+
+    async fn part_of<'b>(
+        &self,
+        (node, group): (NodeId, GroupId),
+        query: HeadQuery<'_>,
+        budget: &'b QueryBudget,
+        max_polls: u32,
+    ) -> Result<RemotePart<'b>, RemoteReadError> {
+        let mut pieces = (self.ask)(node, request_of(group, query, budget.remaining()));
+        let mut held = ChargeGuard::new(budget);
+        let mut reader = PartReader::default();
+        let mut floors: Option<HeadFloors> = None;
+        let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
+        while let Some(piece) = next(&mut pieces, budget, max_polls).await? {
+            let piece = piece.map_err(|e| retryable(e.kind(), &e.reason()))?;
+            if let Some(failure) = piece.failure {
+                return Err(classify_failure(node, group, &failure));
+            }
+            floors = floors.or(piece.floors);
+            held.charge(wire::len(&piece)).map_err(RemoteReadError::Fatal)?;
+            let taken = wire::unpack(&piece).and_then(|data| reader.read(&data).map_err(wire::MalformedPiece::Part));
+            taken.map_err(|e| {
+                let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
+                RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
+            })?;
+            // A decoded head is larger than its wire form; the difference is known only now.
+            held.charge((reader.bytes() as u64).saturating_sub(held.bytes)).map_err(RemoteReadError::Fatal)?;
+        }
+        let early = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
+        let (head, floors) = reader.finish().zip(floors).ok_or_else(early)?;
+        let HeadFloors { flushed, table_version, sealed } = floors;
+        Ok(RemotePart { group, flushed, table_version, sealed, head, _held: held })
+    }
+}
+
+/// Waits for the next message, until the query is cancelled or `max_polls` poll intervals have passed.
+pub(crate) async fn next<T>(
+    pieces: &mut BoxStream<'static, Result<T, PeerError>>,
+    budget: &QueryBudget,
+    max_polls: u32,
+) -> Result<Option<Result<T, PeerError>>, RemoteReadError> {
+    for _ in 0..max_polls {
+        budget.check().map_err(RemoteReadError::Fatal)?;
+        if let Ok(piece) = tokio::time::timeout(POLL_INTERVAL, pieces.next()).await {
+            return Ok(piece);
+        }
+    }
+    let silence = POLL_INTERVAL * max_polls;
+    Err(RemoteReadError::Retryable(Error::new(Kind::Unavailable, format!("no response for {silence:?}"))))
+}
+
+/// Returns the nodes in a group's placement, rotated by group id to spread load. With `all` the other nodes follow,
+/// because a moving replica may still be on its old node.
+pub(crate) fn nodes_of(state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
+    let placed = state.groups.get(&group);
+    let mut nodes: Vec<NodeId> = placed.iter().flat_map(|placement| placement.replicas.values().copied()).collect();
+    let first = group.0 as usize % nodes.len().max(1);
+    nodes.rotate_left(first);
+    if all || nodes.is_empty() {
+        let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| !nodes.contains(node)).collect();
+        nodes.extend(others);
+    }
+    nodes
+}
+
+async fn sleep(all: Duration, budget: &QueryBudget) -> Result<(), Error> {
+    let mut left = all;
+    while !left.is_zero() {
+        budget.check()?;
+        let step = left.min(POLL_INTERVAL);
+        tokio::time::sleep(step).await;
+        left -= step;
+    }
+    Ok(())
+}
+
+/// Classifies a failure by whether another node is worth trying.
+fn classify_failure(node: NodeId, group: GroupId, failure: &crate::proto::v1::Failure) -> RemoteReadError {
+    use crate::proto::v1::failure::Kind as Wire;
+    let error = |kind| Error::new(kind, failure.message.clone());
+    match failure.kind() {
+        Wire::NotFound => RemoteReadError::Retryable(error(Kind::NotFound)),
+        // An internal error, such as a failing disk, affects only that node.
+        Wire::Unavailable | Wire::NotLeader | Wire::Unknown | Wire::Internal => {
+            RemoteReadError::Retryable(error(Kind::Unavailable))
+        }
+        // A limit error concerns this query or that node, not a replica.
+        Wire::Limited => RemoteReadError::Fatal(Error::new(Kind::Limited, failure.message.clone())),
+        // This node built the request, so a rejection is an internal error.
+        Wire::Invalid | Wire::StaleEpoch => {
+            let message = format!("node {node} refuses to read {}: {}", group.name(), failure.message);
+            RemoteReadError::Fatal(Error::new(Kind::Internal, message))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::clock::ManualClock;
+    use crate::meta::Placement;
+    use crate::raft::ReplicaId;
+
+    #[test]
+    fn a_failed_node_is_tried_last_for_a_while() {
+        let clock = Arc::new(ManualClock::at(0));
+        let remote = RemoteHeads::new(Arc::new(|_, _| futures::stream::empty().boxed()), Arc::clone(&clock) as _);
+        let replicas = (1..=3).map(|n| (ReplicaId(n), NodeId(n))).collect();
+        let (group, mut state) = (GroupId(3), meta::State::default());
+        state.groups.insert(group, Placement { replicas, ..Placement::default() });
+        let order = || remote.candidates(&state, group, false).iter().map(|node| node.0).collect::<Vec<_>>();
+        assert_eq!(order(), [1, 2, 3]);
+        remote.avoid(NodeId(1));
+        assert_eq!(order(), [2, 3, 1]);
+        clock.set(AVOID_DURATION.as_millis() as i64);
+        assert_eq!(order(), [1, 2, 3]);
+    }
+}

@@ -1,0 +1,166 @@
+//! Serves parts of this node's heads to other nodes.
+//!
+//! *Invariants:*
+//! - The replica waits for a read index first, so a part includes every write acknowledged before the request.
+//! - Flush floor and table version are read after extraction, so a window flushed meanwhile may be in both part and
+//!   table.
+//! - Extraction yields the lock to writers at short intervals, and is cancelled if the caller disconnects.
+//! - A part is charged to the node's query budget until it is sent.
+//!
+//! *Not here:* the client (`query::remote::heads_client`), the connection (`api::grpc`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt, StreamExt};
+
+use super::heads_client::ReadHeadRpc;
+use super::wire::{DecodedHeadQuery, pack};
+use crate::env::work;
+use crate::error::{Error, HasKind, Kind};
+use crate::head::{HeadPart, HeadReader};
+use crate::ingest::Shards;
+use crate::ingest::shard::ingester::Shard;
+use crate::peers::{Peers, failed};
+use crate::promql::exec::control::CancelToken;
+use crate::proto::v1::failure::Kind as FailureKind;
+use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
+use crate::query::budget::{NodeBudget, QueryBudget};
+use crate::query::heads::LockedShard;
+use crate::query::lookup::cancellable;
+use crate::query::permits::FairSemaphore;
+use crate::raft::GroupId;
+
+/// Timeout for the read index. The caller then tries another replica, and may retry this one later.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Serves `ReadHead` requests. Clones share the budget and permits.
+#[derive(Clone)]
+pub struct HeadServer {
+    shards: Shards,
+    node: Arc<NodeBudget>,
+    /// Limits concurrent extractions.
+    permits: Arc<FairSemaphore>,
+}
+
+/// An extracted part and the budget it is charged to.
+struct ExtractedPart {
+    part: HeadPart,
+    floors: HeadFloors,
+    budget: QueryBudget,
+}
+
+/// Cancels the extraction when its request is dropped.
+struct CancelOnDrop(CancelToken);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl HeadServer {
+    /// Serves up to `concurrency` requests at a time. The queue is limited only by the requesting nodes.
+    pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
+        Self { shards, node, permits: FairSemaphore::new(concurrency, usize::MAX) }
+    }
+
+    /// The node's memory budget, shared with its queries.
+    pub fn budget(&self) -> &Arc<NodeBudget> {
+        &self.node
+    }
+
+    /// Streams the requested part. The last piece may carry a failure.
+    pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, HeadPiece> {
+        let own = self.clone();
+        let pieces = async move {
+            match own.extract(request).await {
+                Ok(served) => served.into_pieces().left_stream(),
+                Err(e) => stream::iter([failure(&e)]).right_stream(),
+            }
+        };
+        pieces.into_stream().flatten().boxed()
+    }
+
+    async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
+        let group = GroupId(request.group);
+        let absent = || Error::new(Kind::NotFound, format!("no replica of {} is here", group.name()));
+        let shard = self.shards.get(group).ok_or_else(absent)?;
+        let max_bytes = request.max_bytes;
+        let query = DecodedHeadQuery::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
+        let index = tokio::time::timeout(READ_INDEX_TIMEOUT, shard.group.read_index()).await;
+        let late = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
+        index.map_err(late)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
+        let permit = self.permits.acquire(&query.tenant).await?;
+        let cancel = CancelToken::default();
+        let budget = QueryBudget::new(Arc::clone(&self.node), max_bytes, cancel.clone());
+        let _guard = CancelOnDrop(cancel);
+        let extraction = work::offload(async move {
+            let _permit = permit;
+            extract(&shard, &query, budget)
+        });
+        extraction.await.map_err(|e| Error::new(Kind::Internal, format!("extract head part: {e}")))?
+    }
+}
+
+fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Result<ExtractedPart, Error> {
+    let matchers = cancellable(&query.matchers, &budget);
+    let (part, floors) = {
+        let mut locked = LockedShard(shard.state.read());
+        let admit = |bytes: usize| budget.charge(bytes as u64);
+        let mut head = HeadReader::new(&mut locked, &query.tenant);
+        let part = head.part(query.want(), &matchers, query.range, admit)?;
+        let ledger = &locked.0.ledger;
+        let table_version = ledger.tables.get(query.tenant.as_str()).copied();
+        (part, HeadFloors { flushed: ledger.flushed, table_version, sealed: ledger.sealed })
+    };
+    // A cancelled regex matcher returns unreliable matches.
+    budget.check()?;
+    Ok(ExtractedPart { part, floors, budget })
+}
+
+impl ExtractedPart {
+    fn into_pieces(self) -> impl futures::Stream<Item = HeadPiece> + Send {
+        let Self { part, floors, budget } = self;
+        let mut floors = Some(floors);
+        stream::iter(part.into_frames()).map(move |piece| {
+            let _until_sent = &budget;
+            match piece {
+                Ok(data) => HeadPiece { floors: floors.take(), ..pack(data) },
+                Err(e) => failure(&Error::new(Kind::Internal, format!("encode head part: {e}"))),
+            }
+        })
+    }
+}
+
+fn failure(e: &Error) -> HeadPiece {
+    HeadPiece { failure: Some(failure_of(e)), ..HeadPiece::default() }
+}
+
+/// Converts an error to its wire form.
+pub(crate) fn failure_of(e: &Error) -> Failure {
+    let kind = match e.kind {
+        Kind::Unavailable | Kind::Cancelled => FailureKind::Unavailable,
+        Kind::NotFound => FailureKind::NotFound,
+        Kind::Limited => FailureKind::Limited,
+        Kind::Invalid => FailureKind::Invalid,
+        Kind::Corrupt | Kind::Internal => FailureKind::Internal,
+    };
+    Failure { kind: kind.into(), message: e.message.clone(), ..Failure::default() }
+}
+
+/// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
+pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
+    Arc::new(move |node, request| {
+        if peers.me().is_some_and(|me| me.node == node) {
+            return local.serve(request).map(Ok).boxed();
+        }
+        let client = peers.client(node);
+        let pieces = async move {
+            let reply = client?.read_head(request).await.map_err(failed(node))?;
+            Ok(reply.into_inner().map(move |piece| piece.map_err(failed(node))))
+        };
+        futures::TryStreamExt::try_flatten(pieces.into_stream()).boxed()
+    })
+}
