@@ -252,7 +252,7 @@ impl Replay {
     /// single-node cluster, the local replica is the leader that the frame names.
     fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
-            FrameKind::Checkpoint | FrameKind::GroupDeleted => return,
+            FrameKind::Checkpoint | FrameKind::GroupDeleted => {}
             FrameKind::GroupCreated => drop(self.groups.remove(&head.group)),
             _ => {
                 self.checkpointed.insert(head.group);
