@@ -80,6 +80,17 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         );
         assert_eq!(reply.header("www-authenticate"), if status == 401 { "Basic" } else { "" }, "{path}");
     }
+    // Every documented page with data needs the read role, so that a new route cannot be left open.
+    let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
+    let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
+    let mut open = Vec::new();
+    for (path, _) in pages {
+        if request_as(&served, sender, "", "GET", &path.replace(['{', '}'], "")).await.status != 403 {
+            open.push(path.as_str());
+        }
+    }
+    open.sort_unstable();
+    assert_eq!(open, ["/", "/-/healthy", "/-/ready", "/ready"]);
     served.stop().await;
 }
 

@@ -141,9 +141,9 @@ pub fn router(app: App) -> Router {
         .route("/-/healthy", get(health::healthy))
         .route("/", get(health::index))
         .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
-        .route("/graph", get(graph::graph))
+        .route("/graph", get(graph::graph).layer(from_fn(access::require_read)))
         // For an `external_url` that includes the API's `/prometheus` prefix.
-        .route("/prometheus/graph", get(graph::graph))
+        .route("/prometheus/graph", get(graph::graph).layer(from_fn(access::require_read)))
         .layer(from_fn_with_state(Arc::clone(&app), cors::guard))
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(reading)

@@ -641,7 +641,7 @@ components:
       required: [status, errorType, error]
       properties:
         status: {const: error}
-        errorType: {enum: [bad_data, execution, canceled, timeout, internal, unavailable, not_found]}
+        errorType: {enum: [bad_data, execution, canceled, timeout, internal, unavailable, not_found, forbidden]}
         error: {type: string}
     QueryData:
       type: object
