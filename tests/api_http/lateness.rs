@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use metrolith::config::Limits;
-use metrolith::proto::prometheus::{Exemplar, Label, TimeSeries};
+use metrolith::proto::prometheus::{Exemplar, Label, MetricMetadata, TimeSeries, WriteRequest};
+use prost::Message;
 use reqwest::Client;
 
-use super::requests::{metric, series};
+use super::requests::{compress, metric, series};
 use super::{TestNode, now_ms};
 
 const STORED: u16 = 204;
@@ -241,5 +242,19 @@ async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
         assert_eq!(reply.status, status, "{value} at {t}: {}", reply.body);
     }
     assert_eq!(count(&node, "wide", "sum_over_time(flushed[10d])").await, "2");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metadata_is_stored_beside_a_rejected_out_of_order_sample() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), recent());
+    let node =
+        TestNode::start_with(dir.path(), &[("shards", "1"), ("limits.out_of_order_time_window", "0s")], &[]).await;
+    assert_eq!(node.write(vec![metric("m", &[(now, 1.0)])]).await.status, STORED);
+    let metadata = MetricMetadata { metric_family_name: "m".into(), help: "its help".into(), ..Default::default() };
+    let request = WriteRequest { timeseries: vec![metric("m", &[(now - 60_000, 1.0)])], metadata: vec![metadata] };
+    let reply = node.send("application/x-protobuf", compress(&request.encode_to_vec())).await;
+    assert_eq!(reply.status, 400, "{}", reply.body);
+    assert!(node.get("/api/v1/metadata").await.body.contains("its help"));
     node.stop().await;
 }

@@ -80,13 +80,12 @@ impl Shard {
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
         if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows) {
-            let request = IngestRequest { batch: &batch, in_order_ms: None, ..request };
+            let request = IngestRequest { in_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
-            outcome.merge(&Box::pin(self.append(request, &rows, &[])).await?);
+            outcome.merge(&Box::pin(self.append(IngestRequest { batch: &batch, ..request }, &rows, &[])).await?);
+            // The filtered batch has no metadata.
             if !metadata.is_empty() {
-                outcome.merge(
-                    &Box::pin(self.append(IngestRequest { in_order_ms: None, ..request }, &[], metadata)).await?,
-                );
+                outcome.merge(&Box::pin(self.append(request, &[], metadata)).await?);
             }
             return Ok(outcome);
         }
