@@ -35,18 +35,23 @@ pub fn admit(
             return false;
         }
         let times = retention_start_ms.max(EARLIEST_MS)..=latest;
-        let mut refuse = |t: i64, n: usize| {
+        let mut refuse = |t: i64| {
             if t < EARLIEST_MS {
                 let text = || format!("{} at {t} ms is before the year 1", describe(canonical));
-                return rejected.add(Reason::SampleTooOld, n as u64, text);
+                return rejected.add(Reason::SampleTooOld, 1, text);
             }
             if t < retention_start_ms {
-                let kept = Limits::shown_retention(limits.retention_ms());
-                let text =
-                    || format!("{} at {} is older than {kept} (limits.retention)", describe(canonical), format_time(t));
-                return rejected.add(Reason::SampleTooOld, n as u64, text);
+                let text = || {
+                    let retention = Limits::shown_retention(limits.retention_ms());
+                    format!(
+                        "{} at {} is older than {retention} (limits.retention)",
+                        describe(canonical),
+                        format_time(t)
+                    )
+                };
+                return rejected.add(Reason::SampleTooOld, 1, text);
             }
-            rejected.add(Reason::TooFarInFuture, n as u64, || {
+            rejected.add(Reason::TooFarInFuture, 1, || {
                 // Include this node's time, so that the sender can see when this node's clock is wrong.
                 let here = format_time(now_ms);
                 let (series, grace) = (describe(canonical), grace / 1000);
@@ -72,19 +77,20 @@ fn keep<T>(
     range: &Range<u32>,
     time: impl Fn(&T) -> i64,
     times: &RangeInclusive<i64>,
-    refuse: &mut impl FnMut(i64, usize),
+    refuse: &mut impl FnMut(i64),
 ) -> Range<u32> {
     let rows = &mut rows[range.start as usize..range.end as usize];
     let Some(first) = rows.iter().position(|row| !times.contains(&time(row))) else { return range.clone() };
-    let example = time(&rows[first]);
     let mut kept = first;
-    for at in first + 1..rows.len() {
-        if times.contains(&time(&rows[at])) {
+    for at in first..rows.len() {
+        let t = time(&rows[at]);
+        if times.contains(&t) {
             rows.swap(kept, at);
             kept += 1;
+        } else {
+            refuse(t);
         }
     }
-    refuse(example, rows.len() - kept);
     range.start..range.start + kept as u32
 }
 
@@ -267,5 +273,11 @@ mod tests {
         assert_eq!(counts, want);
         let first = "first: a{b=\"1\", c=\"1\", d=\"1\"} has 4 labels, the limit is 3 (limits.max_label_names_per_series) (err-mimir-max-label-names-per-series)";
         assert!(rejected.to_string().ends_with(first), "{rejected}");
+    }
+
+    #[test]
+    fn each_rejected_sample_is_counted_under_its_own_reason() {
+        let rejected = run_admit(&mut batch(&[(&[("__name__", "a")], &[i64::MIN, NOW, NOW * 2, NOW * 3])]));
+        assert_eq!([Reason::SampleTooOld, Reason::TooFarInFuture].map(|reason| rejected.count(reason)), [1, 2]);
     }
 }
