@@ -192,17 +192,21 @@ impl Search {
 
     /// The text with each match replaced.
     pub fn replace_all(&self, text: &str, replacement: &str) -> String {
+        self.replace_all_within(text, replacement, usize::MAX).unwrap_or_default()
+    }
+
+    /// Like [`Search::replace_all`], but returns `None` if a replacement would end beyond `max_bytes`.
+    pub(crate) fn replace_all_within(&self, text: &str, replacement: &str, max_bytes: usize) -> Option<String> {
         let (template, mut out, mut end) = (Template::new(replacement, &self.names), String::new(), 0);
         for found in self.regex.captures_iter(text) {
             let Some(whole) = found.get_match() else { continue };
             out.push_str(&text[end..whole.start()]);
             end = whole.end();
             let group = |group| found.get_group(group).map(|span| &text[span]);
-            // Expansion cannot fail without a limit.
-            out.push_str(&template.expand(group, usize::MAX).unwrap_or_default());
+            out.push_str(&template.expand(group, max_bytes.checked_sub(out.len())?).ok()?);
         }
         out.push_str(&text[end..]);
-        out
+        Some(out)
     }
 }
 

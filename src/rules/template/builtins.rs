@@ -81,15 +81,15 @@ fn position(at: &Value, length: usize) -> Result<usize, FunctionError> {
 fn index(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
     let mut item = arguments[0].clone();
     for key in &arguments[1..] {
-        let name = |of: &str| match key {
+        let name = || match key {
             Value::Text(name) => Ok(name.to_string()),
             Value::Nil | Value::Missing => fail("value is nil; should be string"),
-            other => fail(format!("value has type {}; should be string{of}", other.type_name())),
+            other => fail(format!("value has type {}; should be string", other.type_name())),
         };
         item = match &item {
             Value::Missing | Value::Nil => return fail("index of untyped nil"),
-            Value::Strings(map) => Value::text(map.get(&name("")?).map_or("", String::as_str)),
-            Value::Arguments(map) => map.get(&name("")?).cloned().unwrap_or(Value::Missing),
+            Value::Strings(map) => Value::text(map.get(&name()?).map_or("", String::as_str)),
+            Value::Arguments(map) => map.get(&name()?).cloned().unwrap_or(Value::Missing),
             Value::List(list) => list[position(key, list.len())?].clone(),
             Value::Samples(list) => Value::Sample(list[position(key, list.len())?].clone()),
             Value::Text(text) => Value::Uint(u64::from(text.as_bytes()[position(key, text.len())?])),

@@ -12,7 +12,7 @@ use super::format::{print, print_result};
 use super::functions::{self, FunctionContext, ParamType};
 use super::time::call_method;
 use super::tree::{Branch, Command, Expr, Node, ParsedTemplate, Pipeline, TemplateCallDisplay, TemplateExprKind};
-use super::value::Value;
+use super::value::{MAX_TEXT_BYTES, Value};
 use crate::model::labels::Quoted;
 
 /// Maximum nesting of node lists, including called templates. Each level uses stack space.
@@ -22,6 +22,8 @@ const MAX_STEPS: usize = 1_000_000;
 /// Largest integer that `range` iterates over.
 const MAX_RANGE_COUNT: i64 = 10_000;
 const MAX_OUTPUT_BYTES: usize = 1 << 20;
+/// Total size of the values that functions may read and return, and that `range` may iterate over.
+const MAX_WORK_BYTES: usize = 128 << 20;
 
 /// The reason execution ended early.
 #[derive(Debug, Clone, PartialEq)]
@@ -57,6 +59,7 @@ struct TemplateExecutor<'a> {
     out: String,
     depth: usize,
     steps: usize,
+    work_bytes: usize,
 }
 
 /// Executes `trees`, parsed from `text`, on `data` and returns the output.
@@ -78,6 +81,7 @@ pub fn execute(
         out: String::new(),
         depth: 0,
         steps: 0,
+        work_bytes: 0,
     };
     state.walk(&trees.root, &data)?;
     Ok(state.out)
@@ -102,6 +106,14 @@ impl<'a> TemplateExecutor<'a> {
         let (name, template) = (self.name, Quoted(self.template));
         let message = format!("template: {name}:{line}:{column}: executing {template} at <{shown}>: {detail}");
         Err(ExecInterrupt::Failed(message))
+    }
+
+    fn charge(&mut self, bytes: usize) -> ExecResult<()> {
+        self.work_bytes = self.work_bytes.saturating_add(bytes);
+        if self.work_bytes > MAX_WORK_BYTES {
+            return self.fail("values are too large or nested too deeply");
+        }
+        Ok(())
     }
 
     fn walk(&mut self, nodes: &'a [Node], dot: &Value) -> ExecResult<()> {
@@ -159,6 +171,7 @@ impl<'a> TemplateExecutor<'a> {
             print(&mut shown, &over);
             return self.fail(format!("range can't iterate over {shown}"));
         };
+        self.charge(size_of_val(&*items))?;
         if items.is_empty() {
             self.variables.truncate(mark);
             return self.walk(&branch.otherwise, dot);
@@ -415,7 +428,13 @@ impl<'a> TemplateExecutor<'a> {
         if let Some(last) = last {
             values.push(self.check_type(last, kind(given - 1))?);
         }
+        // These look at one element at most, and are common in loops over large results.
+        if !matches!(name, "len" | "index" | "first") {
+            values.iter().try_for_each(|value| self.charge(value.size(0).unwrap_or(usize::MAX)))?;
+        }
         match (function.run)(&values, self.context) {
+            Ok(Value::Text(text)) if text.len() > MAX_TEXT_BYTES => self.fail(format!("result of {name} is too large")),
+            Ok(Value::Text(text)) => self.charge(text.len()).map(|()| Value::Text(text)),
             Ok(value) => Ok(value),
             Err(functions::FunctionError::NeedsQuery(query)) => Err(ExecInterrupt::NeedsQuery(query)),
             Err(functions::FunctionError::Failed(reason)) => {

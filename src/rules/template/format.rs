@@ -5,11 +5,11 @@
 //! *Not here:* shortest float formatting (`model::number`), times (`time`).
 
 use super::time::{show_duration, show_time};
-use super::value::Value;
+use super::value::{MAX_TEXT_BYTES, Value};
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision};
 
-/// Maximum literal width or precision, in characters.
+/// Maximum width or precision, in characters.
 const MAX_WIDTH: usize = 10_000;
 
 /// Appends the result of an action. Go dereferences pointers there, so a sample has no leading `&`.
@@ -111,11 +111,11 @@ struct FormatFlags {
     precision: Option<usize>,
 }
 
-/// Go's `Sprintf`.
+/// Go's `Sprintf`. Stops formatting beyond [`MAX_TEXT_BYTES`]; the executor rejects such a result.
 pub fn sprintf(format: &str, values: &[Value]) -> String {
     let (mut out, mut next, mut reordered) = (String::new(), 0, false);
     let mut rest = format;
-    while let Some(percent) = rest.find('%') {
+    while let Some(percent) = rest.find('%').filter(|_| out.len() <= MAX_TEXT_BYTES) {
         out.push_str(&rest[..percent]);
         rest = &rest[percent + 1..];
         let mut flags = FormatFlags::default();
@@ -136,7 +136,7 @@ pub fn sprintf(format: &str, values: &[Value]) -> String {
                     *rest = after;
                     *next += 1;
                     match values.get(*next - 1) {
-                        Some(Value::Int(n)) => usize::try_from(*n).ok(),
+                        Some(Value::Int(n)) => usize::try_from(*n).ok().map(|n| n.min(MAX_WIDTH)),
                         _ => None,
                     }
                 }

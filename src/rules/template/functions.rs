@@ -96,7 +96,8 @@ pub fn named(name: &str) -> Option<TemplateFunction> {
         "reReplaceAll" => function(&[Text, Text, Text], |a, _| {
             let invalid = |e: SyntaxError| format!("regexp: Compile(`{}`): {e}", text(&a[0]));
             let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(invalid(e)))?;
-            Ok(Value::text(pattern.replace_all(text(&a[2]), text(&a[1]))))
+            let replaced = pattern.replace_all_within(text(&a[2]), text(&a[1]), super::value::MAX_TEXT_BYTES);
+            replaced.map(Value::text).ok_or_else(|| FunctionError::Failed("result is too large".to_owned()))
         }),
         "safeHtml" => function(&[Text], |a, _| Ok(a[0].clone())),
         "title" => function(&[Text], |a, _| Ok(Value::text(title(text(&a[0]))))),

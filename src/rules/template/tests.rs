@@ -217,3 +217,26 @@ fn templates_that_call_themselves_or_each_other_without_end_are_stopped() {
     let deep = format!("{{{{ {}1{} }}}}", "(".repeat(5000), ")".repeat(5000));
     assert!(Template::parse("A", &deep).unwrap_err().contains("nested deeper"));
 }
+
+#[test]
+fn templates_cannot_exhaust_memory() {
+    let data = Arc::new(Data {
+        labels: string_map([]),
+        external_labels: string_map([]),
+        external_url: "".into(),
+        value: Value::Nil,
+    });
+    let expand =
+        |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new()).unwrap();
+    assert_eq!(expand(r#"{{ printf "%*d" 100000000000 1 | len }}"#), "10000");
+    for growth in [
+        "print $x $x",
+        "args $x $x",
+        "args $x",
+        r#"reReplaceAll "" $x $x"#,
+        r#"printf (reReplaceAll "." "%[1]s" $x) $x"#,
+    ] {
+        let text = expand(&format!(r#"{{{{ $x := "abc" }}}}{{{{ range 9999 }}}}{{{{ $x = {growth} }}}}{{{{ end }}}}"#));
+        assert!(text.contains("too large"), "{growth}: {text:.200}");
+    }
+}

@@ -102,3 +102,31 @@ impl Value {
         }
     }
 }
+
+/// Longest string that a function may return.
+pub const MAX_TEXT_BYTES: usize = 16 << 20;
+/// Deepest nesting of values. Printing and dropping them recurses.
+const MAX_NESTING: usize = 100;
+
+impl Value {
+    /// Approximate size in bytes, with shared values counted at every use; `None` if it is nested too deeply.
+    pub(super) fn size(&self, depth: usize) -> Option<usize> {
+        let of_strings = |map: &Strings| map.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        let of_inner = |value: &Self| value.size(depth + 1);
+        let of_sample = |sample: &Arc<Sample>| Some(of_strings(&sample.labels) + of_inner(&sample.value)?);
+        let content = match self {
+            _ if depth > MAX_NESTING => None,
+            Self::Text(text) | Self::Histogram(text) => Some(text.len()),
+            Self::Strings(map) => Some(of_strings(map)),
+            Self::Arguments(map) => map.values().map(of_inner).sum(),
+            Self::List(list) => list.iter().map(of_inner).sum(),
+            Self::Samples(samples) => samples.iter().map(of_sample).sum(),
+            Self::Sample(sample) => of_sample(sample),
+            Self::Data(data) => {
+                Some(of_strings(&data.labels) + of_strings(&data.external_labels) + of_inner(&data.value)?)
+            }
+            _ => Some(0),
+        };
+        Some(size_of::<Self>() + content?)
+    }
+}
