@@ -207,7 +207,7 @@ impl ClusterClient {
                 None => print(&format!("{reached}\n")),
             },
             // The change itself succeeded.
-            Err(e) => print(&format!("cannot fetch the progress of the change: {e:#}\n")),
+            Err(e) => print(&server::without_passwords(&format!("cannot fetch the progress of the change: {e:#}\n"))),
         }
     }
 

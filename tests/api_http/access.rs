@@ -128,3 +128,18 @@ fn an_invalid_web_config_is_rejected_with_the_reason() {
         assert!(message.contains(expected) && message.contains("web.yml"), "{message}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_fail_on_a_wrong_path_and_hide_the_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[], &[]).await;
+    std::fs::write(dir.path().join("r.yml"), "groups: [{name: g, rules: [{record: a, expr: up}]}]").unwrap();
+    let url = format!("{}/wrong", node.url.replace("://", "://user:s3cret@"));
+    for command in ["rules sync r.yml", "rules backfill --start -1h", "query up", "cluster status"] {
+        let mut program = tokio::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        let output = program.args(command.split(' ')).args(["--url", &url]).current_dir(&dir).output().await.unwrap();
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.code() == Some(1) && !printed.contains("s3cret"), "{command}: {printed}");
+    }
+    node.stop().await;
+}

@@ -70,7 +70,7 @@ pub(super) async fn wait(
             // The polled node may be restarting.
             Err(e) if failures < MAX_FAILED_POLLS => {
                 failures += 1;
-                Some(format!("waiting for a response: {e:#}"))
+                Some(crate::cli::server::without_passwords(&format!("waiting for a response: {e:#}")))
             }
             Err(e) => {
                 progress.end();

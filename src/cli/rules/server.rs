@@ -14,7 +14,7 @@ use reqwest::{Method, StatusCode};
 
 use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
-use crate::cli::server::client;
+use crate::cli::server::{client, without_passwords};
 use crate::promql::ParseOptions;
 use crate::rules::file::{FileOptions, Group, read, read_group};
 use crate::rules::serialize::SerializedGroup;
@@ -29,7 +29,7 @@ fn options() -> FileOptions {
 
 pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     outcome.unwrap_or_else(|e| {
-        eprintln!("metrolith: {e:#}");
+        eprintln!("metrolith: {}", without_passwords(&format!("{e:#}")));
         ExitCode::FAILURE
     })
 }
@@ -55,7 +55,7 @@ pub fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
             let name = format!("{}/{}", printable(&key.0), printable(&key.1));
             if !dry_run && let Err(reason) = server.set(&key.0, group).await {
                 let RequestRejected(reason) = reason.downcast()?;
-                eprintln!("{name}: {reason}");
+                eprintln!("{name}: {}", without_passwords(&reason));
                 refused += 1;
                 continue;
             }
@@ -138,14 +138,14 @@ impl<'a> RulesClient<'a> {
         Ok(Self { args, client: client(&args.url)?.build()? })
     }
 
-    /// Sends a request and returns the response body, or `None` on 404.
+    /// Sends a request and returns the response body, or `None` if there is nothing to read or delete.
     async fn request(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
         let mut url = format!("{}/prometheus/config/v1/rules", self.args.url.trim_end_matches('/'));
         for part in path {
             url.push('/');
             url.extend(utf8_percent_encode(part, NON_ALPHANUMERIC));
         }
-        let mut request = self.client.request(method, &url);
+        let mut request = self.client.request(method.clone(), &url);
         if let Some(tenant) = &self.args.tenant {
             request = request.header("X-Scope-OrgID", tenant);
         }
@@ -155,7 +155,7 @@ impl<'a> RulesClient<'a> {
         let response = request.send().await.with_context(|| format!("requesting {url}"))?;
         let (status, text) = (response.status(), response.text().await?);
         match status {
-            StatusCode::NOT_FOUND => Ok(None),
+            StatusCode::NOT_FOUND if method != Method::POST => Ok(None),
             status if status.is_success() => Ok(Some(text)),
             status => {
                 let reason = format!("{url} returned {status}: {}", printable(&text));
