@@ -139,8 +139,8 @@ pub fn format_duration_ms(ms: i64) -> String {
     }
     for (unit, size) in UNITS {
         let size = size as u64;
-        // Years, weeks and days are used only if they divide the duration exactly: a day and 90 minutes is `25h30m`.
-        let exact_only = matches!(unit, "y" | "w" | "d");
+        // As in Prometheus, years and weeks are used only if they divide the duration: `90d`, not `12w6d`.
+        let exact_only = matches!(unit, "y" | "w");
         if exact_only && !rest.is_multiple_of(size) {
             continue;
         }
@@ -166,7 +166,7 @@ mod tests {
         for bad in ["", "1", "h", "1m1h", "1m1m", "-1s", "1.5h", "99999999999999y", "1 h"] {
             assert!(parse_duration_ms(bad).is_err(), "{bad}");
         }
-        for (ms, text) in [(0, "0s"), (5_400_000, "1h30m"), (86_400_000, "1d"), (90_000_000, "25h"), (1, "1ms")] {
+        for (ms, text) in [(0, "0s"), (5_400_000, "1h30m"), (86_400_000, "1d"), (90_000_000, "1d1h"), (1, "1ms")] {
             assert_eq!(format_duration_ms(ms), text);
         }
     }
