@@ -256,7 +256,7 @@ impl Expr {
             Self::Binary(b) => size_of_val(&**b),
             Self::Aggregate(a) => size_of_val(&**a) + a.grouping.iter().map(|l| 32 + l.len()).sum::<usize>(),
             Self::Call(call) => size_of_val(&*call.args),
-            Self::Subquery(sub) => size_of_val(sub),
+            Self::Subquery(sub) => size_of_val(&**sub),
             _ => 0,
         }
     }
