@@ -140,6 +140,7 @@ impl Compactor {
                 tracing::warn!(%tenant, error = %e, "compaction failed, retrying in the next pass");
             }
         }
+        self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
         summary
     }
 
