@@ -8,8 +8,9 @@
 use super::client::Client;
 use super::command::{Command, Commit};
 use super::protocol;
+use super::reply::{MetaReply, Refusal};
 use super::state::State;
-use crate::error::{Error, HasKind};
+use crate::error::{Error, HasKind, Kind};
 use crate::model::TenantId;
 use crate::store::catalog::TableSchema;
 use crate::store::layout::{DirEncoding, TableDir, needs_encoding};
@@ -62,8 +63,13 @@ pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantI
         let mut commit = empty_commit(&state, schema, meta.clock.now_ms());
         commit.table(tenant.clone(), &[], &[]);
         // If another node was faster, this is rejected or treated as a retry, and the loop rereads the state.
-        let answer = meta.propose(Command::Commit(commit)).await?;
-        tracing::debug!(%tenant, ?answer, "proposed table creation");
+        match meta.propose(Command::Commit(commit)).await? {
+            MetaReply::Refused(Refusal::NotARepeat(_)) => {}
+            MetaReply::Refused(refusal) => {
+                return Err(Error::new(Kind::Unavailable, format!("create the table: {refusal}")));
+            }
+            reply => tracing::debug!(%tenant, ?reply, "proposed table creation"),
+        }
         meta.barrier().await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
     }
     Ok(TableDir::new(tenant, DirEncoding::Percent))
@@ -74,7 +80,6 @@ mod tests {
     use super::*;
     use crate::meta::cluster::Node;
     use crate::meta::command::{Init, RestoredTable};
-    use crate::meta::reply::MetaReply;
     use crate::meta::state::ClusterId;
     use crate::model::{Epoch, NodeId};
     use crate::store::catalog::TableRules;
