@@ -208,7 +208,7 @@ impl Config {
             }
             let indent = if section.is_empty() { "" } else { "  " };
             let origin = origins.get(&setting.key).map_or_else(String::new, |origin| format!(" # {origin}"));
-            yaml.push_str(&format!("{indent}{name}: {}{origin}\n", setting.value.show()));
+            yaml.push_str(&format!("{indent}{name}: {}{origin}\n", yaml::scalar(&setting.value.show())));
         });
         yaml
     }

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
 use crate::model::TenantId;
 
@@ -85,11 +86,11 @@ impl LiveConfig {
         let (mut yaml, default) = (current.loaded.to_yaml(), values_of(&mut (*current.limits).clone()));
         for (at, (tenant, limits)) in current.overrides.iter().enumerate() {
             yaml.push_str(if at == 0 { "overrides:\n" } else { "" });
-            yaml.push_str(&format!("  {tenant}:\n"));
+            yaml.push_str(&format!("  {}:\n", scalar(tenant.as_str())));
             for (name, value) in
                 values_of(&mut (**limits).clone()).iter().filter(|(name, value)| default.get(*name) != Some(*value))
             {
-                yaml.push_str(&format!("    {name}: {value}\n"));
+                yaml.push_str(&format!("    {name}: {}\n", scalar(value)));
             }
         }
         yaml

@@ -260,3 +260,12 @@ fn every_setting_is_documented() {
         assert!(!flag.contains(['.', '_']) && help.len() > 10, "{key}: {help}");
     }
 }
+
+#[test]
+fn printed_values_are_read_back_unchanged() {
+    for zone in ["eu-1", "a: b", "a #1", "*a", "[::1]:9009", "null", "\"a\"\nb"] {
+        let printed = Config { zone: zone.to_owned(), ..Config::default() }.to_yaml();
+        let line = printed.lines().find(|line| line.starts_with("zone:")).unwrap();
+        assert_eq!(read(line).unwrap().0.zone, zone);
+    }
+}

@@ -270,3 +270,13 @@ impl ConfigVisitor<'_> {
         Ok(())
     }
 }
+
+/// Formats a value as a YAML scalar, quoted only where a plain one would be read differently.
+pub(super) fn scalar(text: &str) -> String {
+    let is_safe = |c: char| c.is_alphanumeric() || "_./".contains(c);
+    let is_plain = text.chars().next().is_none_or(is_safe)
+        && text.chars().all(|c| is_safe(c) || "-:,=*@+".contains(c))
+        && !text.ends_with(':')
+        && !text.eq_ignore_ascii_case("null");
+    if is_plain { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+}
