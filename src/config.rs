@@ -173,6 +173,9 @@ impl Config {
             config.set(&key, &text).map_err(|what| origin.error(&key, what))?;
             origins.insert(key, origin);
         }
+        if origins.contains_key("roles") {
+            warnings.push("the setting roles has no effect and can be removed: every node runs all roles".to_owned());
+        }
         let with_origin = |error| match error {
             Error::InvalidSetting { key, what } if origins.contains_key(&key) => origins[&key].error(&key, what),
             other => other,

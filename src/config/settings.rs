@@ -68,7 +68,7 @@ section! {
         zone: String = "default".to_owned();
         /// Number of shards, each its own Raft group. Only read when a cluster is bootstrapped.
         shards: u32 = 12, within 1, 4096;
-        /// Roles this process runs.
+        /// Has no effect, and logs a warning if set: every node runs all roles.
         roles: Roles = Roles::All;
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.

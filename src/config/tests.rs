@@ -269,3 +269,9 @@ fn printed_values_are_read_back_unchanged() {
         assert_eq!(read(line).unwrap().0.zone, zone);
     }
 }
+
+#[test]
+fn the_unused_setting_roles_is_accepted_with_a_warning() {
+    let loaded = Config::load(None, &|_| None, &[("roles".to_owned(), "all".to_owned())]).unwrap();
+    assert!(loaded.warnings[0].contains("roles has no effect"), "{:?}", loaded.warnings);
+}
