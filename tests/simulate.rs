@@ -120,7 +120,8 @@ fn regression_seeds() -> Vec<(u64, u64)> {
 fn one_seed() {
     let Some(seed) = number("METROLITH_SEED") else { return };
     let planted = std::env::var("METROLITH_SIM_PLANTED").unwrap_or_default();
-    let planted = Planted::ALL.iter().find(|(name, _)| *name == planted).map(|(_, planted)| *planted);
+    let find = || Planted::ALL.iter().find(|(name, _)| *name == planted).expect("METROLITH_SIM_PLANTED is unknown").1;
+    let planted = (!planted.is_empty()).then(find);
     let quiet = std::env::var_os("METROLITH_SIM_QUIET").is_some();
     if let Ok(targets) = std::env::var("RUST_LOG") {
         // Avoid `EnvFilter`: its hash maps would shift the keys of all later ones and change the trace.
