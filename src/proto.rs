@@ -5,23 +5,50 @@
 //!
 //! *Not here:* decoding of write requests (`ingest::decode`, handwritten and seven times faster than these types).
 
+use crate::error::{Error, Kind};
+
 /// The protobuf exposition format.
 pub use prometheus_client::encoding::prometheus_protobuf::prometheus_data_model as client;
 
 /// Remote write 1.0 and remote read.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
+#[allow(clippy::all, clippy::pedantic)]
 pub mod prometheus {
     include!(concat!(env!("OUT_DIR"), "/prometheus.rs"));
 }
 
 /// Remote write 2.0.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
+#[allow(clippy::all, clippy::pedantic)]
 pub mod write_v2 {
     include!(concat!(env!("OUT_DIR"), "/io.prometheus.write.v2.rs"));
 }
 
 /// The node-to-node API.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
+#[allow(clippy::all, clippy::pedantic)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.rs"));
+}
+
+impl v1::Failure {
+    /// A failure without a leader hint.
+    pub fn new(kind: impl Into<v1::failure::Kind>, message: String) -> Self {
+        Self { kind: kind.into().into(), message, leader_replica: 0, leader_node: 0 }
+    }
+}
+
+impl From<&Error> for v1::Failure {
+    fn from(e: &Error) -> Self {
+        Self::new(e.kind, e.message.clone())
+    }
+}
+
+impl From<Kind> for v1::failure::Kind {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Unavailable | Kind::Cancelled => Self::Unavailable,
+            Kind::NotFound => Self::NotFound,
+            Kind::Limited => Self::Limited,
+            Kind::Invalid => Self::Invalid,
+            Kind::Corrupt | Kind::Internal => Self::Internal,
+        }
+    }
 }

@@ -7,7 +7,7 @@
 
 use super::error::RaftError;
 use super::types::{GroupId, Peer, ReplicaId};
-use crate::error::{HasKind, Kind};
+use crate::error::HasKind;
 use crate::model::NodeId;
 use crate::proto::v1::Failure;
 use crate::proto::v1::failure::Kind as Wire;
@@ -18,12 +18,7 @@ impl From<&RaftError> for Failure {
             RaftError::NotLeader { leader, .. } => (Wire::NotLeader, *leader),
             RaftError::Unknown { .. } => (Wire::Unknown, None),
             RaftError::NoSuchGroup { .. } => (Wire::NotFound, None),
-            other => match other.kind() {
-                Kind::Invalid => (Wire::Invalid, None),
-                Kind::Unavailable => (Wire::Unavailable, None),
-                Kind::Limited => (Wire::Limited, None),
-                _ => (Wire::Internal, None),
-            },
+            other => (other.kind().into(), None),
         };
         let (leader_replica, leader_node) = leader.map_or((0, 0), |(replica, peer)| (replica.0, peer.node.0));
         Self { kind: kind.into(), message: e.to_string(), leader_replica, leader_node }

@@ -132,6 +132,5 @@ fn admitted(state: &State, node: NodeId, meta_replica: ReplicaId) -> JoinReply {
 }
 
 pub(super) fn refuse(kind: Wire, message: String) -> JoinReply {
-    let failure = Failure { kind: kind.into(), message, leader_replica: 0, leader_node: 0 };
-    JoinReply { failure: Some(failure), ..JoinReply::default() }
+    JoinReply { failure: Some(Failure::new(kind, message)), ..JoinReply::default() }
 }

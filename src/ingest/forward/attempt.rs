@@ -5,7 +5,7 @@
 //!
 //! *Not here:* choosing a node (`ingest::forward::route`), sending (`ingest::forward::distributor`), the row encoding (`ingest::forward::rows`).
 
-use crate::error::{HasKind, Kind};
+use crate::error::HasKind;
 use crate::ingest::IngestError;
 use crate::ingest::codec::Malformed;
 use crate::ingest::metrics::RetryReason;
@@ -118,24 +118,15 @@ pub fn failure(e: &IngestError) -> Failure {
         IngestError::Raft(e) => return Failure::from(e),
         IngestError::Overloaded(_) => Wire::Limited,
         IngestError::Sealed => Wire::StaleEpoch,
-        e => match e.kind() {
-            Kind::Invalid => Wire::Invalid,
-            Kind::Limited => Wire::Limited,
-            Kind::Unavailable => Wire::Unavailable,
-            _ => Wire::Internal,
-        },
+        e => e.kind().into(),
     };
-    rpc_failure(kind, e.to_string())
-}
-
-/// Builds an RPC failure without a leader hint.
-pub fn rpc_failure(kind: Wire, message: String) -> Failure {
-    Failure { kind: kind.into(), message, leader_replica: 0, leader_node: 0 }
+    Failure::new(kind, e.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Kind;
     use crate::raft::{GroupId, Peer, ReplicaId};
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::attempt::{failure, response, rpc_failure};
+use super::attempt::{failure, response};
 use super::rows::{ForwardedRows, uncompressed_len, unpack};
 use crate::ingest::codec::Malformed;
 use crate::ingest::outcome::WriteOutcome;
@@ -47,7 +47,7 @@ impl Ingest {
     async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
         let (shard, map) = self.led_here(&request)?;
         if !request.section.is_empty() {
-            return Err(rpc_failure(Wire::Invalid, "the request contains both rows and a section".into()));
+            return Err(Failure::new(Wire::Invalid, "the request contains both rows and a section".into()));
         }
         let mut permit = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
         let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
@@ -55,13 +55,13 @@ impl Ingest {
         let bytes = unpack(request.rows, request.uncompressed_bytes).map_err(malformed)?;
         let rows = ForwardedRows::read(&bytes).map_err(malformed)?;
         permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
-        let tenant = TenantId::new(rows.tenant()).map_err(|e| rpc_failure(Wire::Invalid, e))?;
+        let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(Wire::Invalid, e))?;
         let out_of_order_ms = rows.out_of_order_ms();
         let mut decoder = self.decoders.take();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let batch = &decoder.batch;
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
-            return Err(rpc_failure(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
+            return Err(Failure::new(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
         let (series_limit, in_order_ms) = (self.series_limit(limits), self.in_order_ms(limits));
@@ -87,20 +87,23 @@ impl Ingest {
     /// sealed.
     fn led_here(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
-        let no_replica = || rpc_failure(Wire::NotFound, format!("no replica of {} here", group.name()));
+        let no_replica = || Failure::new(Wire::NotFound, format!("no replica of {} here", group.name()));
         let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;
         let state = self.distributor.context.views.current();
         let newest = state.shard_map.epoch;
         let map = match state.epochs.iter().find(|map| map.epoch == epoch) {
             Some(map) => *map,
             None if epoch > newest => {
-                return Err(rpc_failure(Wire::Unavailable, format!("this node is at epoch {newest}, not yet {epoch}")));
+                return Err(Failure::new(
+                    Wire::Unavailable,
+                    format!("this node is at epoch {newest}, not yet {epoch}"),
+                ));
             }
-            None => return Err(rpc_failure(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
+            None => return Err(Failure::new(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
         };
         if request.shards != map.shards {
             let message = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
-            return Err(rpc_failure(Wire::Invalid, message));
+            return Err(Failure::new(Wire::Invalid, message));
         }
         let shard = self.distributor.context.shards.get(group).ok_or_else(no_replica)?;
         if shard.group.is_leader() {
@@ -112,7 +115,7 @@ impl Ingest {
 }
 
 fn malformed(e: Malformed) -> Failure {
-    rpc_failure(Wire::Invalid, format!("decode forwarded rows: {e}"))
+    Failure::new(Wire::Invalid, format!("decode forwarded rows: {e}"))
 }
 
 #[cfg(test)]

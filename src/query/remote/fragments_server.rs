@@ -17,7 +17,6 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::runtime::Handle;
 
 use super::fragments_client::{EvaluateRpc, shapes};
-use super::heads_server::failure_of;
 use super::wire::compress;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::ShardMap;
@@ -28,7 +27,7 @@ use crate::promql::exec::partial;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
-use crate::proto::v1::{EvaluatePiece, EvaluateRequest};
+use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
 use crate::query::active::{ActiveQuery, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::job::JobOutput;
@@ -77,7 +76,7 @@ async fn serve(state: FragmentStreamState) -> Option<(EvaluatePiece, FragmentStr
             Err(_) => return Some((EvaluatePiece::default(), FragmentStreamState::Working(work))),
             Ok(Ok(JobOutput { value, active })) => (value.into_iter(), active),
             Ok(Err(e)) => {
-                let failure = Some(failure_of(&e));
+                let failure = Some(Failure::from(&e));
                 return Some((EvaluatePiece { failure, ..EvaluatePiece::default() }, FragmentStreamState::Finished));
             }
         },

@@ -24,7 +24,6 @@ use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
-use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::query::budget::{NodeBudget, QueryBudget};
 use crate::query::heads::LockedShard;
@@ -135,19 +134,7 @@ impl ExtractedPart {
 }
 
 fn failure(e: &Error) -> HeadPiece {
-    HeadPiece { failure: Some(failure_of(e)), ..HeadPiece::default() }
-}
-
-/// Converts an error to its wire form.
-pub(crate) fn failure_of(e: &Error) -> Failure {
-    let kind = match e.kind {
-        Kind::Unavailable | Kind::Cancelled => FailureKind::Unavailable,
-        Kind::NotFound => FailureKind::NotFound,
-        Kind::Limited => FailureKind::Limited,
-        Kind::Invalid => FailureKind::Invalid,
-        Kind::Corrupt | Kind::Internal => FailureKind::Internal,
-    };
-    Failure { kind: kind.into(), message: e.message.clone(), ..Failure::default() }
+    HeadPiece { failure: Some(Failure::from(e)), ..HeadPiece::default() }
 }
 
 /// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.

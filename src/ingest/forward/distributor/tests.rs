@@ -8,11 +8,12 @@ use crate::env::SeededRng;
 use crate::env::clock::ManualClock;
 use crate::error::{HasKind, Kind};
 use crate::ingest::decode::exposition::push;
-use crate::ingest::forward::attempt::{failure, response, rpc_failure};
+use crate::ingest::forward::attempt::{failure, response};
 use crate::ingest::limits::series_budget::SeriesBudget;
 use crate::ingest::outcome::Reason;
 use crate::meta::{ClusterId, Command, Init, MetaMachine, Node, Placement};
 use crate::model::{Batch, Epoch, Labels, SampleRow, TenantId};
+use crate::proto::v1::Failure;
 use crate::proto::v1::failure::Kind as Wire;
 use crate::raft::{Peer, RaftError, ReplicaId, StateMachine};
 
@@ -102,7 +103,7 @@ fn refused(e: &RaftError) -> Result<AppendReply, PeerError> {
 }
 
 fn refused_as(kind: Wire) -> Result<AppendReply, PeerError> {
-    Ok(AppendReply { failure: Some(rpc_failure(kind, "mock failure".into())), ..AppendReply::default() })
+    Ok(AppendReply { failure: Some(Failure::new(kind, "mock failure".into())), ..AppendReply::default() })
 }
 
 const GROUP: GroupId = GroupId(1 << 32 | 1);
