@@ -1,11 +1,16 @@
-//! Compresses large requests: log entries for followers and sections for leaders.
+//! Compression of payloads between nodes: snappy for log entries and sections, zstd for payloads with labels.
 //!
-//! *Invariants:* compression is lossless. A length above the message size limit is rejected before allocating.
+//! *Invariants:* a payload is sent compressed only if that saves an eighth. A declared length is checked against a
+//! limit before it is allocated.
 //!
-//! *Not here:* rows with labels, which the sender compresses once for all attempts (`ingest::forward::rows`).
+//! *Not here:* the encoding of payloads (`raft::wire`, `ingest::forward::rows`, `query::remote::wire`).
+
+use std::cell::RefCell;
+use std::io;
 
 use bytes::Bytes;
 use snap::raw::{Decoder, Encoder, decompress_len};
+use zstd::bulk::{Compressor, Decompressor};
 
 use super::MESSAGE_BYTES;
 use crate::proto::v1::question::What;
@@ -13,13 +18,35 @@ use crate::proto::v1::question::What;
 /// Payloads up to this size fit in one packet and are not compressed.
 const COMPRESSION_THRESHOLD: usize = 1024;
 
-/// Compresses a request's payload if that saves more than an eighth.
+/// This level already shrinks labels to a tenth; higher ones are slower than the network.
+const ZSTD_LEVEL: i32 = 1;
+
+thread_local! {
+    // Reused, because creating a context costs as much as compressing a small request.
+    static COMPRESSOR: RefCell<io::Result<Compressor<'static>>> = RefCell::new(Compressor::new(ZSTD_LEVEL));
+    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+}
+
+/// Keeps a compressed payload if it saves an eighth. A failed compression only costs bandwidth.
+fn if_smaller<E>(original: &[u8], compressed: Result<Vec<u8>, E>) -> Option<Vec<u8>> {
+    compressed.ok().filter(|compressed| compressed.len() < original.len() / 8 * 7)
+}
+
+/// Returns `None` if `data` should be sent uncompressed.
+pub fn compress_zstd(data: &[u8]) -> Option<Vec<u8>> {
+    COMPRESSOR.with_borrow_mut(|zstd| if_smaller(data, zstd.as_mut().ok()?.compress(data)))
+}
+
+/// Decompresses at most `max_bytes`, which the caller has checked against its limit.
+pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
+    DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(data, max_bytes))
+}
+
+/// Compresses a request's payload with snappy.
 pub(super) fn compress_request(mut kind: What) -> What {
     if let Some((part, uncompressed)) = compressible_payload(&mut kind)
         && part.len() > COMPRESSION_THRESHOLD
-        // If compression fails, the payload is sent uncompressed.
-        && let Ok(packed) = Encoder::new().compress_vec(part)
-        && packed.len() < part.len() / 8 * 7
+        && let Some(packed) = if_smaller(part, Encoder::new().compress_vec(part))
     {
         *uncompressed = part.len() as u64;
         *part = packed.into();

@@ -45,7 +45,7 @@ use crate::proto::v1::{
     RetentionReply, RetentionRequest, RoomReply, RoomRequest, StandingsRequest, TenantRate, answer, question,
 };
 pub use channel::{PeerChannel, SimulatedHandler};
-pub use compression::decompress_request;
+pub use compression::{compress_zstd, decompress_request, decompress_zstd};
 pub use probes::{PeerProbe, PeerProbes};
 use tls::Tls;
 

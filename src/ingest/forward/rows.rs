@@ -7,11 +7,9 @@
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
-use std::cell::RefCell;
 use std::ops::Range;
 
 use bytes::Bytes;
-use zstd::bulk::{Compressor, Decompressor};
 
 use crate::ingest::IngestError;
 use crate::ingest::codec::{ByteReader, Malformed, put_varint};
@@ -19,7 +17,7 @@ use crate::ingest::shard::entry::{Section, SectionBuilder, SeriesRef};
 use crate::ingest::shard::ingester::IngestRequest;
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
-use crate::peers::MESSAGE_BYTES;
+use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
 use crate::raft::{GroupId, RaftError};
 
 const VERSION: u8 = 1;
@@ -27,16 +25,8 @@ const VERSION: u8 = 1;
 const MAX_BYTES: usize = 128 << 20;
 /// Smaller payloads are sent uncompressed.
 const MIN_COMPRESS_BYTES: usize = 4 << 10;
-/// Higher levels are slower than the network between nodes.
-const ZSTD_LEVEL: i32 = 1;
 /// Bytes reserved for the other fields of the message.
 const ENVELOPE_BYTES: usize = 1 << 10;
-
-thread_local! {
-    // Reused, because creating a context costs as much as compressing a small request.
-    static COMPRESSOR: RefCell<Option<Compressor<'static>>> = const { RefCell::new(None) };
-    static DECOMPRESSOR: RefCell<Option<Decompressor<'static>>> = const { RefCell::new(None) };
-}
 
 /// Encoded rows, ready to send.
 #[derive(Debug, Clone)]
@@ -55,7 +45,7 @@ pub fn pack(
     metadata: &[u32],
 ) -> Result<PackedRows, IngestError> {
     let rows = encode(request, rows, metadata);
-    let compressed = (rows.len() >= MIN_COMPRESS_BYTES).then(|| compress(&rows)).flatten();
+    let compressed = (rows.len() >= MIN_COMPRESS_BYTES).then(|| compress_zstd(&rows)).flatten();
     let uncompressed = compressed.as_ref().map_or(0, |_| rows.len() as u64);
     let too_large = |bytes, limit| Err(RaftError::TooLarge { group, bytes, limit }.into());
     if rows.len() > MAX_BYTES {
@@ -95,17 +85,6 @@ fn encode(request: IngestRequest<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8>
     out
 }
 
-/// Returns the compressed bytes if they are smaller. Errors are ignored, because they only cost bandwidth.
-fn compress(rows: &[u8]) -> Option<Vec<u8>> {
-    COMPRESSOR.with_borrow_mut(|slot| {
-        let zstd = match slot {
-            Some(zstd) => zstd,
-            none => none.insert(Compressor::new(ZSTD_LEVEL).ok()?),
-        };
-        zstd.compress(rows).ok().filter(|compressed| compressed.len() < rows.len())
-    })
-}
-
 const BAD_COMPRESSION: Malformed = Malformed { what: "compressed rows", at: 0 };
 
 /// Validates the uncompressed length that a message declares.
@@ -119,15 +98,7 @@ pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
     if length == 0 {
         return Ok(bytes);
     }
-    let mut rows = Vec::new();
-    DECOMPRESSOR.with_borrow_mut(|slot| {
-        let zstd = match slot {
-            Some(zstd) => zstd,
-            none => none.insert(Decompressor::new().map_err(|_| malformed)?),
-        };
-        rows.reserve_exact(length);
-        zstd.decompress_to_buffer(&bytes, &mut rows).map_err(|_| malformed)
-    })?;
+    let rows = decompress_zstd(&bytes, length).map_err(|_| malformed)?;
     (rows.len() == length).then(|| rows.into()).ok_or(malformed)
 }
 

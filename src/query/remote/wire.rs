@@ -10,15 +10,12 @@ use bytes::Bytes;
 
 use crate::head::{HeadPartKind, RestoreError};
 use crate::model::{MatchOp, Matcher, TenantId, TimeRange};
-use crate::peers::MESSAGE_BYTES;
+use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
 use crate::proto::v1::label_matcher::Op;
 use crate::proto::v1::read_head_request::Want as WantWire;
 use crate::proto::v1::{HeadPiece, LabelMatcher, ReadHeadRequest};
 use crate::query::heads::HeadQuery;
 use crate::raft::GroupId;
-
-/// This zstd level already shrinks labels to a tenth, at network speed.
-const ZSTD_LEVEL: i32 = 1;
 
 /// The reason a piece cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -134,9 +131,7 @@ pub(crate) fn unpack(piece: &HeadPiece) -> Result<Cow<'_, [u8]>, MalformedPiece>
 
 /// Compresses `data` if that saves an eighth. Also returns the original length, or 0 if left uncompressed.
 pub(crate) fn compress(data: Vec<u8>) -> (Bytes, u32) {
-    // If compression fails, send the data uncompressed.
-    let packed = zstd::bulk::compress(&data, ZSTD_LEVEL).ok().filter(|packed| packed.len() < data.len() / 8 * 7);
-    match (packed, u32::try_from(data.len())) {
+    match (compress_zstd(&data), u32::try_from(data.len())) {
         (Some(packed), Ok(raw_bytes)) => (packed.into(), raw_bytes),
         _ => (data.into(), 0),
     }
@@ -150,6 +145,6 @@ pub(crate) fn decompress(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, Malform
     if raw as usize > MESSAGE_BYTES {
         return Err(MalformedPiece::TooLarge(raw));
     }
-    let data = zstd::bulk::decompress(data, raw as usize).map_err(|e| MalformedPiece::Compressed(raw, e))?;
+    let data = decompress_zstd(data, raw as usize).map_err(|e| MalformedPiece::Compressed(raw, e))?;
     if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(MalformedPiece::Length(raw, data.len())) }
 }
