@@ -71,6 +71,15 @@ pub struct FlushOptions {
     pub pressure_bytes: u64,
 }
 
+impl FlushOptions {
+    /// Whether the window that begins at `start_ms` is due by its age. A window that is overdue by more than
+    /// `late_interval` was reopened by late samples, and waits for a pass that `closes_late` windows.
+    fn is_due(&self, start_ms: i64, now_ms: i64, closes_late: bool) -> bool {
+        let overdue_ms = now_ms - start_ms - WINDOW_MS - self.out_of_order_ms;
+        overdue_ms >= 0 && (closes_late || overdue_ms < self.late_interval.as_millis() as i64)
+    }
+}
+
 /// When windows were last closed for each recurring reason, to limit how often that happens.
 #[derive(Debug, Default)]
 pub struct LastCloseTimes {
@@ -133,17 +142,15 @@ impl Flusher {
         if late {
             last.late = Some(monotonic);
         }
-        let late_ms = if late { i64::MAX } else { self.options.late_interval.as_millis() as i64 };
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
             let ended = self.has_ended(shard);
             let closed = async {
                 if ended && !shard.state.read().ledger.sealed {
                     self.propose_step(shard, seal_entry()).await?;
                 }
-                let is_due =
-                    |start| ended || (0..late_ms).contains(&(now - start - WINDOW_MS - self.options.out_of_order_ms));
                 let group = shard.group.id();
-                let is_due = |start| is_due(start) || under_pressure.contains(&(group, start));
+                let is_due =
+                    |start| ended || self.options.is_due(start, now, late) || under_pressure.contains(&(group, start));
                 self.close(shard, &shard.windows_to_close(is_due)).await
             };
             if let Err(e) = closed.await {
@@ -170,7 +177,7 @@ impl Flusher {
         let is_over_limit = memory.used > self.options.pressure_bytes;
         let relief = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
         self.metrics.head_unrelieved.set(i64::from(relief.is_none()));
-        relief.map_or_else(BTreeSet::new, |trigger| largest(windows, memory.sample_bytes_for(trigger)))
+        relief.map_or_else(BTreeSet::new, |bytes| largest(windows, memory.sample_bytes_for(bytes)))
     }
 
     /// Whether the shard's epoch has been superseded.
@@ -353,5 +360,32 @@ impl Shard {
         let windows = self.state.read().head.windows();
         let open = windows.iter().filter(|w| w.state == WindowState::Open);
         open.map(|w| w.start).filter(|start| due(*start)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_is_due_after_its_end_and_the_wait_for_late_samples() {
+        const MINUTE: i64 = 60_000;
+        // Minutes of waiting, minutes since the window began, due in a normal pass and in a pass for late windows.
+        for (wait, age, due) in [
+            (60, -10, [false, false]),
+            (60, 179, [false, false]),
+            (60, 180, [true, true]),
+            (60, 184, [true, true]),
+            (60, 185, [false, true]),
+            (0, 119, [false, false]),
+            (0, 120, [true, true]),
+        ] {
+            let options = FlushOptions {
+                late_interval: Duration::from_secs(300),
+                out_of_order_ms: wait * MINUTE,
+                pressure_bytes: 0,
+            };
+            assert_eq!([false, true].map(|late| options.is_due(0, age * MINUTE, late)), due, "{wait} {age}");
+        }
     }
 }

@@ -89,6 +89,13 @@ impl SectionBatch {
         self.carried.is_some() || self.bytes >= MAX_ENTRY_BYTES
     }
 
+    /// Whether to propose now. A full batch does not wait for the batch interval to end.
+    fn is_ready(&self, in_flight: usize, replicated: bool, within_interval: bool) -> bool {
+        !self.sections.is_empty()
+            && in_flight < MAX_IN_FLIGHT[usize::from(replicated)]
+            && (self.is_full() || !within_interval)
+    }
+
     /// Takes the sections of one entry. A section that did not fit starts the next.
     fn take(&mut self) -> Vec<PendingSection> {
         let carried = self.carried.take();
@@ -96,6 +103,11 @@ impl SectionBatch {
         carried.into_iter().for_each(|waiting| self.push(waiting));
         taken
     }
+}
+
+/// The time from the start of an entry with this latency to the start of the next.
+fn batch_interval(latency: Duration) -> Duration {
+    (latency * 2).clamp(BATCH_INTERVAL[0], BATCH_INTERVAL[1])
 }
 
 async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
@@ -115,8 +127,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
                 }
             }
         }
-        let gathers = pausing && open && !gathered.is_full();
-        if !gathered.sections.is_empty() && in_flight.len() < MAX_IN_FLIGHT[usize::from(replicated)] && !gathers {
+        if gathered.is_ready(in_flight.len(), replicated, pausing && open) {
             in_flight.push(propose(&group, gathered.take()));
             (began, pausing) = (Instant::now(), replicated);
             pause.as_mut().reset(began + BATCH_INTERVAL[0]);
@@ -127,7 +138,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
         }
         tokio::select! {
             Some(()) = in_flight.next() => {
-                pause.as_mut().reset(began + (began.elapsed() * 2).clamp(BATCH_INTERVAL[0], BATCH_INTERVAL[1]));
+                pause.as_mut().reset(began + batch_interval(began.elapsed()));
                 pausing = replicated;
             }
             () = &mut pause, if pausing => pausing = false,
@@ -157,6 +168,40 @@ async fn propose(group: &Group, batch: Vec<PendingSection>) {
             for waiting in batch {
                 let _ = waiting.result_tx.send(Err(e.clone()));
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_entries_lengthen_the_batch_interval_within_its_limits() {
+        for (latency, interval) in [(0, 20), (10, 20), (15, 30), (30, 60), (5000, 60)] {
+            assert_eq!(batch_interval(Duration::from_millis(latency)), Duration::from_millis(interval));
+        }
+    }
+
+    #[test]
+    fn a_batch_is_proposed_when_it_is_full_or_the_interval_has_ended() {
+        // Section sizes, entries in flight, replicated, within the interval, ready.
+        for (sizes, in_flight, replicated, within_interval, ready) in [
+            (&[][..], 0, true, false, false),
+            (&[1], 0, true, false, true),
+            (&[1], 0, true, true, false),
+            (&[MAX_ENTRY_BYTES], 0, true, true, true),
+            (&[1, MAX_ENTRY_BYTES], 0, true, true, true),
+            (&[MAX_ENTRY_BYTES], 1, true, false, false),
+            (&[1], 1, false, false, true),
+            (&[1], 2, false, false, false),
+        ] {
+            let mut batch = SectionBatch::default();
+            for size in sizes {
+                batch.push(PendingSection { section: vec![0; *size], result_tx: oneshot::channel().0 });
+            }
+            let case = (sizes, in_flight, replicated, within_interval);
+            assert_eq!(batch.is_ready(in_flight, replicated, within_interval), ready, "{case:?}");
         }
     }
 }
