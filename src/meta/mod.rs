@@ -16,6 +16,8 @@
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 
+pub mod admin;
+pub mod admission;
 pub mod barrier;
 pub mod client;
 pub mod cluster;

@@ -1,0 +1,335 @@
+//! Operators' changes to the cluster: drain, activate, remove and reshard, with their safety checks.
+//!
+//! *Invariants:* a change returns once meta has committed it. No change reduces a shard's replicas or loses data unless
+//! the operator allows it, and a shard that responds is never abandoned.
+//!
+//! *Not here:* HTTP (`api::http::cluster`), applying commands (`state`), choosing replicas (`placement`).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+
+use super::client::Client;
+use super::cluster::{Node, NodeStatus, Placement, shard_of_group};
+use super::command::Command;
+use super::placement::{self, copies};
+use super::reply::{MetaReply, Refusal};
+use crate::env::Rng;
+use crate::error::{Error, HasKind, Kind};
+use crate::model::{Epoch, NodeId};
+use crate::raft::{Group, GroupId, Members, ReplicaId};
+
+/// How long groups may take to elect a leader after losing a node, and how often they are polled.
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a request waits for the shards of an old epoch to flush to the bucket.
+const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long to keep probing before a node counts as unreachable: it may be busy or starting.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The conditions under which nodes may be removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    /// The nodes must hold no voters.
+    Drained,
+    /// Every group must be able to continue without the nodes.
+    Forced,
+    /// Like `Forced`, after abandoning the shards that do not respond.
+    LosingData,
+}
+
+/// Checks changes against the live state of the cluster, and proposes them to meta.
+pub struct ClusterAdmin<'a> {
+    pub meta: &'a Client,
+    pub local_replica: Box<dyn Fn(GroupId) -> Option<Group> + Send + Sync + 'a>,
+    /// Generates the ids of new replicas.
+    pub rng: &'a dyn Rng,
+}
+
+impl ClusterAdmin<'_> {
+    /// Moves all replicas off a node, and places no new ones on it.
+    pub async fn drain(&self, node: NodeId, fewer_copies: bool) -> Result<(), Error> {
+        // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node stalls.
+        let accepts_replicas = |other: &Node| other.id != node && other.status == NodeStatus::Active;
+        self.check_reachable(&accepts_replicas, "the other nodes must take over its replicas").await?;
+        let drain = Command::SetNodeStatus(node, NodeStatus::Draining);
+        if !fewer_copies {
+            self.check_copies(std::slice::from_ref(&drain)).await?;
+        }
+        self.propose(drain).await
+    }
+
+    /// Lets a drained node receive replicas again.
+    pub async fn activate(&self, node: NodeId) -> Result<(), Error> {
+        self.propose(Command::SetNodeStatus(node, NodeStatus::Active)).await
+    }
+
+    pub async fn remove(&self, nodes: &BTreeSet<NodeId>, removal: Removal, fewer_copies: bool) -> Result<(), Error> {
+        let (force, lose_data) = (removal != Removal::Drained, removal == Removal::LosingData);
+        if lose_data {
+            self.abandon_unreachable_shards(nodes).await?;
+        }
+        self.check_removal(nodes, force).await?;
+        let commands: Vec<Command> = nodes.iter().map(|node| Command::RemoveNode { node: *node, force }).collect();
+        // Accepting data loss implies accepting fewer copies.
+        if !fewer_copies && !lose_data {
+            self.check_copies(&commands).await?;
+        }
+        for command in commands {
+            self.propose(command).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts an epoch with the given number of shards.
+    pub async fn reshard(&self, shards: u32) -> Result<(), Error> {
+        self.sync_meta().await?;
+        self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
+        self.begin_epoch(shards, &|_| true).await
+    }
+
+    /// Fails if groups depend on the nodes. A forced removal retries, because groups of a dead leader need an election.
+    async fn check_removal(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
+        let deadline = self.meta.clock.monotonic() + ELECTION_WAIT;
+        loop {
+            let state = self.meta.views.current();
+            let requests = state.groups.iter().map(|(group, placement)| {
+                self.meta.members_of(*group, (self.local_replica)(*group), placement.voting_nodes())
+            });
+            let (members, reachable) = tokio::join!(join_all(requests), self.meta.reachable_nodes());
+            let dependence = NodeDependence::on(nodes, &members, &reachable);
+            let Some(objection) = dependence.objection(&list(nodes), force) else { return Ok(()) };
+            if !force || dependence.sole_copy > 0 || self.meta.clock.monotonic() >= deadline {
+                return Err(conflict(objection));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Rejects changes that leave shards with fewer copies, after a short wait for unreachable nodes to return.
+    async fn check_copies(&self, changes: &[Command]) -> Result<(), Error> {
+        let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
+        loop {
+            let (state, reachable) = (self.meta.views.current(), self.meta.reachable_nodes().await);
+            let Some(shortage) = copies::shortage(&state, changes, &|node| reachable.contains(&node)) else {
+                return Ok(());
+            };
+            if reachable.len() == state.nodes.len() || self.meta.clock.monotonic() >= deadline {
+                let text = format!(
+                    "{shortage}. Start more nodes first, or confirm with the parameter fewer_copies=true or \
+                 `metrolith cluster` with --fewer-copies"
+                );
+                return Err(conflict(text));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over their
+    /// series. Nodes in `gone` get none of them, even if reachable.
+    async fn abandon_unreachable_shards(&self, gone: &BTreeSet<NodeId>) -> Result<(), Error> {
+        let clock = &self.meta.clock;
+        let accepts_replicas =
+            |node: &Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
+        if !self.meta.views.current().nodes.values().any(accepts_replicas) {
+            return Err(conflict(format!(
+                "no node accepts replicas except {}: start or activate one first",
+                list(gone)
+            )));
+        }
+        let (others, reason) =
+            (|node: &Node| !gone.contains(&node.id), "cannot abandon shards that another node may hold");
+        self.check_reachable(&others, reason).await?;
+        // Drain the nodes, so that they also get no replicas of shards that other nodes create meanwhile.
+        for node in gone {
+            self.propose(Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
+        }
+        let deadline = clock.monotonic() + ELECTION_WAIT;
+        // A shard that responds once is alive, even if it is changing leader at the next poll.
+        let mut unresponsive = self.unreachable_shards().await;
+        while !unresponsive.is_empty() && clock.monotonic() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let still = self.unreachable_shards().await;
+            unresponsive.retain(|group| still.contains(group));
+        }
+        // Another node may have failed meanwhile.
+        self.check_reachable(&others, reason).await?;
+        let state = self.meta.views.current();
+        let newest = state.shard_map;
+        // A shard that is moving entirely onto the removed nodes is lost too.
+        let is_over = |(group, placement): (&GroupId, &Placement)| {
+            unresponsive.contains(group) || placement.voting_nodes().is_subset(gone)
+        };
+        let of_newest = |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
+        if state.groups.iter().filter(|(group, _)| of_newest(group)).any(is_over) {
+            let available = self.meta.reachable_nodes().await;
+            self.begin_epoch(newest.shards, &|node| available.contains(&node) && !gone.contains(&node)).await?;
+        }
+        for group in &unresponsive {
+            tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
+            self.propose(Command::Emptied(*group)).await?;
+        }
+        // Wait for the other shards of the old epoch to flush to the bucket.
+        self.sync_meta().await?;
+        let deadline = clock.monotonic() + RETIREMENT_TIMEOUT;
+        while self.meta.views.current().epochs.len() > 1 {
+            if clock.monotonic() >= deadline {
+                let text = "unreachable shards were abandoned; the other shards of their epoch are still flushing to \
+                        the bucket. Repeat this in a minute";
+                return Err(conflict(text.to_owned()));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Shards without a reachable leader, excluding those already emptied.
+    async fn unreachable_shards(&self) -> BTreeSet<GroupId> {
+        let state = self.meta.views.current();
+        let shards = state.groups.keys().filter(|group| **group != super::META && !state.emptied.contains(group));
+        let shards = shards.map(|group| (*group, (self.local_replica)(*group))).collect();
+        self.meta.leaderless(shards, &self.meta.reachable_nodes().await).await
+    }
+
+    /// Starts an epoch with `shards` shards on the `available` nodes.
+    async fn begin_epoch(&self, shards: u32, available: &(dyn Fn(NodeId) -> bool + Sync)) -> Result<(), Error> {
+        let state = self.meta.views.current();
+        let epoch = Epoch(state.shard_map.epoch.0 + 1);
+        let mut fresh = || ReplicaId(self.rng.next_u64());
+        let available = |node| available(node) && !state.nodes.get(&node).is_some_and(Node::is_lost);
+        let shards = placement::place_epoch(&state, epoch, shards, &available, &mut fresh);
+        if shards.is_empty() {
+            return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
+        }
+        self.propose(Command::Reshard { epoch, shards }).await
+    }
+
+    /// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts writes
+    /// if a majority of its initial members never starts.
+    async fn check_reachable(&self, needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
+        let state = self.meta.views.current();
+        let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
+        loop {
+            let reachable = self.meta.reachable_nodes().await;
+            let is_missing = |node: &&Node| needed(node) && !node.is_lost() && !reachable.contains(&node.id);
+            let missing: Vec<&str> = state.nodes.values().filter(is_missing).map(|node| node.name.as_str()).collect();
+            if missing.is_empty() {
+                return Ok(());
+            }
+            if self.meta.clock.monotonic() >= deadline {
+                let names = missing.join(", ");
+                return Err(conflict(format!(
+                    "{reason}, and these do not answer: {names}. Wait for them, or remove them"
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn sync_meta(&self) -> Result<(), Error> {
+        self.meta.barrier().await.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
+    }
+
+    async fn propose(&self, command: Command) -> Result<(), Error> {
+        match self.meta.propose(command).await? {
+            MetaReply::Done => Ok(()),
+            MetaReply::Refused(refusal) => Err(refused(&refusal)),
+            MetaReply::Committed(_) | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
+                Err(Error::new(Kind::Internal, "unexpected reply from meta"))
+            }
+        }
+    }
+}
+
+/// How the groups depend on a set of nodes. Based on actual membership, which lags behind the placement.
+struct NodeDependence {
+    /// Groups with a voter on one of the nodes.
+    groups: usize,
+    /// Groups with no voter elsewhere.
+    sole_copy: usize,
+    /// Groups that have no reachable majority without the nodes.
+    without_majority: usize,
+    /// Groups that do not respond.
+    unresponsive: usize,
+}
+
+impl NodeDependence {
+    /// `members` has one element per group: `None` if the group does not respond.
+    fn on(nodes: &BTreeSet<NodeId>, members: &[Option<Members>], reachable: &BTreeSet<NodeId>) -> Self {
+        let count = |is: &dyn Fn(&Members) -> bool| members.iter().flatten().filter(|members| is(members)).count();
+        let stays = |on: &&NodeId| !nodes.contains(on) && reachable.contains(on);
+        Self {
+            // Count voters only: a node's meta learner is removed along with the node.
+            groups: count(&|group| group.voters.values().any(|on| nodes.contains(on))),
+            sole_copy: count(&|group| group.voters.values().all(|on| nodes.contains(on))),
+            without_majority: count(&|group| group.voters.values().filter(stays).count() * 2 <= group.voters.len()),
+            unresponsive: members.iter().filter(|members| members.is_none()).count(),
+        }
+    }
+
+    /// The reason why the nodes cannot be removed, if any.
+    fn objection(&self, names: &str, force: bool) -> Option<String> {
+        let Self { groups, sole_copy, without_majority, unresponsive } = *self;
+        if !force {
+            let text = format!(
+                "{groups} groups still have replicas on {names}, and {unresponsive} groups do not answer: drain it \
+                 first, which needs another node that takes them over, or wait until they have moved"
+            );
+            return (groups + unresponsive > 0).then_some(text);
+        }
+        Some(match (sole_copy, unresponsive, without_majority) {
+            (0, 0, 0) => return None,
+            (0, 0, _) => format!(
+                "{without_majority} groups have no majority without {names}, because others are down: start those \
+                 first, or drain"
+            ),
+            (0, ..) => format!(
+                "{unresponsive} groups do not answer, and {names} may have the only copy of their data: start all \
+                 nodes that are down, or give up that data with lose_data"
+            ),
+            _ => format!("removing {names} would lose the only replica of {sole_copy} groups, and their data"),
+        })
+    }
+}
+
+/// Formats nodes for an error message.
+fn list(nodes: &BTreeSet<NodeId>) -> String {
+    let ids: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
+    ids.join(" and ")
+}
+
+fn conflict(text: String) -> Error {
+    refused(&Refusal::Conflict(text))
+}
+
+fn refused(refusal: &Refusal) -> Error {
+    Error::new(refusal.kind(), refusal.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_removed_only_if_its_groups_can_do_without_it() {
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
+        // Voters of a group (none: it does not respond), reachable nodes, force, the objection to removing node 1.
+        for (voters, reachable, force, expected) in [
+            (&[2, 3, 4][..], &[2, 3, 4][..], false, None),
+            (&[1, 2, 3], &[1, 2, 3], false, Some("1 groups still have replicas")),
+            (&[], &[1, 2, 3], false, Some("1 groups do not answer")),
+            (&[1, 2, 3], &[2, 3], true, None),
+            (&[1, 2, 3], &[1, 2], true, Some("no majority without")),
+            (&[1], &[1, 2], true, Some("the only replica")),
+            (&[], &[2, 3], true, Some("lose_data")),
+        ] {
+            let members =
+                Members { voters: voters.iter().map(|n| (ReplicaId(*n), NodeId(*n))).collect(), ..Members::default() };
+            let groups = [(!voters.is_empty()).then_some(members)];
+            let objection = NodeDependence::on(&nodes(&[1]), &groups, &nodes(reachable)).objection("node 1", force);
+            assert_eq!(objection.is_some(), expected.is_some(), "{voters:?} {reachable:?}: {objection:?}");
+            assert!(objection.unwrap_or_default().contains(expected.unwrap_or_default()), "{expected:?}");
+        }
+    }
+}

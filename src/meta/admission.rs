@@ -1,0 +1,86 @@
+//! Checks a new node before it is proposed to meta.
+//!
+//! *Invariants:* a member that still responds is never replaced, and an unreachable node is never admitted. A node
+//! retries after `Unavailable`, and gives up after `Invalid`.
+//!
+//! *Not here:* names, buckets and protocol levels, which `state` checks when it applies the join.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::client::Client;
+use super::state::State;
+use crate::error::{Error, Kind};
+use crate::model::NodeId;
+use crate::peers;
+use crate::proto::v1::PingRequest;
+use crate::raft::ReplicaId;
+
+/// Timeout for checking that a node is reachable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Checks that a new node and the cluster can reach each other, because the cluster relies on it once it is admitted.
+pub async fn check_new_node(meta: &Client, address: &str, meta_replica: ReplicaId) -> Result<(), Error> {
+    if let Some(node) = live_node_at_address(meta, address, meta_replica).await {
+        return Err(Error::new(
+            Kind::Invalid,
+            format!("node {node} runs at {address}: two nodes were given one address"),
+        ));
+    }
+    check_addresses(&meta.views.current(), address)?;
+    peers::listens(address, PROBE_TIMEOUT).await.map_err(|e| {
+        let text = format!("cannot connect to the node's advertised address {address} (setting grpc_advertise): {e}");
+        Error::new(Kind::Unavailable, text)
+    })
+}
+
+fn check_addresses(state: &State, address: &str) -> Result<(), Error> {
+    if let Some(node) = state.nodes.values().find(|node| host(&node.grpc).is_some_and(|host| host.is_unspecified())) {
+        let text = format!("node {:?} advertises no reachable address: start it with grpc_advertise", node.name);
+        return Err(Error::new(Kind::Unavailable, text));
+    }
+    let is_local = |address: &str| host(address).is_some_and(|host| host.is_loopback());
+    // A node that is itself still joining has an empty member list.
+    if is_local(address) && !state.nodes.is_empty() && !state.nodes.values().any(|node| is_local(&node.grpc)) {
+        let text = format!("the other nodes cannot reach {address}: set grpc_advertise to a reachable address");
+        return Err(Error::new(Kind::Invalid, text));
+    }
+    Ok(())
+}
+
+/// Returns the host of an address if it is an IP literal.
+fn host(address: &str) -> Option<IpAddr> {
+    address.parse().ok().map(|address: SocketAddr| address.ip())
+}
+
+/// Returns the member registered at the new node's address if it still responds, which shows that it has not lost its
+/// disk.
+async fn live_node_at_address(meta: &Client, address: &str, meta_replica: ReplicaId) -> Option<NodeId> {
+    let state = meta.views.current();
+    let same = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;
+    let mut client = meta.peers.client(same.id).ok()?;
+    let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;
+    // A fresh node at that address rejects requests addressed to the old one.
+    matches!(response, Ok(Ok(_))).then_some(same.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_joins_only_with_addresses_that_both_sides_can_reach() {
+        for (member, joining, refusal) in [
+            (None, "127.0.0.1:2", None),
+            (Some("127.0.0.1:1"), "127.0.0.1:2", None),
+            (Some("a.example:1"), "b.example:1", None),
+            (Some("a.example:1"), "[::1]:2", Some(Kind::Invalid)),
+            (Some("0.0.0.0:1"), "b.example:1", Some(Kind::Unavailable)),
+        ] {
+            let mut state = State::default();
+            let node = member.map(|grpc| crate::meta::Node { grpc: grpc.to_owned(), ..Default::default() });
+            state.nodes.extend(node.map(|node| (NodeId(1), node)));
+            assert_eq!(check_addresses(&state, joining).err().map(|e| e.kind), refusal, "{member:?} {joining}");
+        }
+    }
+}
