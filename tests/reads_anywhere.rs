@@ -41,8 +41,8 @@ use metrolith::promql::source::{SelectRequest, Source};
 use metrolith::proto::v1::{EvaluatePiece, EvaluateRequest, Failure, HeadPiece};
 use metrolith::query::blocks::BlockReaders;
 use metrolith::query::budget::NodeBudget;
-use metrolith::query::remote::fragments_client::EvaluateRpc;
 use metrolith::query::remote::heads_client::ReadHeadRpc;
+use metrolith::query::remote::wire::EvaluateRpc;
 use metrolith::query::{
     HeadServer, Querier, Queries, QueryJob, QueryKind, QueryOptions, QueryRequest, ReadQuery, RemoteHeads,
 };

@@ -184,7 +184,7 @@ impl ClusterAdmin<'_> {
         Ok(())
     }
 
-    /// Shards without a reachable leader, excluding those already emptied.
+    /// Shards without a reachable leader, unless already emptied. Includes the alerting group, which is then created anew.
     async fn unreachable_shards(&self) -> BTreeSet<GroupId> {
         let state = self.meta.views.current();
         let shards = state.groups.keys().filter(|group| **group != super::META && !state.emptied.contains(group));

@@ -209,6 +209,22 @@ impl ActiveQueries {
     }
 }
 
+/// How a job ended, for metrics and the slow-query log.
+#[derive(Debug, Clone, Copy)]
+pub enum JobOutcome<'a> {
+    Succeeded,
+    Failed(&'a str),
+    /// The caller stopped waiting.
+    Abandoned,
+}
+
+/// A job's result. The job stays listed, and its memory charged, until this is dropped.
+#[derive(Debug)]
+pub struct JobOutput<T> {
+    pub value: T,
+    pub active: Arc<ActiveQuery>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

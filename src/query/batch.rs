@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, QueryJob, QueryKind};
-use super::frontend::{Queries, QueryError, QueryEvaluator, StageTimer};
+use super::error::QueryError;
+use super::frontend::{Queries, QueryEvaluator, StageTimer};
 use super::querier::Querier;
 use crate::model::TenantId;
 use crate::promql::ast::Ast;

@@ -16,7 +16,7 @@ use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::querier::storage_error;
+use super::error::storage_error;
 use crate::block::{BlockReader, FileRef};
 use crate::error::{self, Error};
 use crate::store::catalog::snapshot::Block;

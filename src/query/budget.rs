@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{Stopped, TimeRange};
+use crate::model::{Matcher, Stopped, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 
 /// Memory budget shared by all queries of the node.
@@ -226,6 +226,12 @@ impl Drop for QueryBudget {
     fn drop(&mut self) {
         self.node.held.fetch_sub(*self.held.get_mut(), Ordering::Relaxed);
     }
+}
+
+/// Returns matchers whose regexes abort when the query is cancelled.
+pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
+    let stopped = budget.stopped();
+    matchers.iter().map(|m| m.until(&stopped)).collect()
 }
 
 #[cfg(test)]

@@ -15,25 +15,26 @@
 //! budget.
 //!
 //! *Not here:* permits, timeouts and accounting (`query::job`), HTTP (`api::http::query`), reading samples
-//! (`query::querier`).
+//! (`query::source`).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::active::{ActiveQueries, ActiveQuery, QueryJob, QueryKind};
+use super::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::budget::{NodeBudget, QueryBudget, QueryScope};
-use super::job::{Interrupted, JobOutput};
+use super::error::QueryError;
 use super::metrics::{BypassReason, Metrics};
 use super::permits::FairSemaphore;
-use super::querier::{Querier, TenantSource, unless_cancelled};
+use super::querier::Querier;
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
+use super::source::{TenantSource, unless_cancelled};
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
-use crate::error::{Error, HasKind, Kind};
+use crate::error::{Error, Kind};
 use crate::model::time::format_duration_ms;
 use crate::model::{StepGrid, TenantId};
 use crate::promql::ast::{Ast, Expr, Node};
@@ -44,7 +45,7 @@ use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::PlanNode;
 use crate::promql::value_type::ValueType;
-use crate::promql::{ParseError, ParseOptions, parse_within};
+use crate::promql::{ParseOptions, parse_within};
 
 /// Maximum bytes and regular expressions of a query that is parsed before it has a permit.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
@@ -111,41 +112,6 @@ pub struct QueryOutput {
     pub result: QueryResult,
     /// Holds the cost, and the query text that annotation positions refer to.
     pub active: Arc<ActiveQuery>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum QueryError {
-    #[error("{0}")]
-    Parse(#[from] ParseError),
-    /// A range query must yield a scalar or an instant vector.
-    #[error("invalid expression type \"{0}\" for range query, must be Scalar or instant Vector")]
-    RangeType(&'static str),
-    #[error("{0}")]
-    Eval(#[from] EvalError),
-    /// The evaluation thread panicked or was shut down.
-    #[error("query evaluation stopped unexpectedly")]
-    Lost,
-}
-
-impl From<Interrupted> for QueryError {
-    fn from(reason: Interrupted) -> Self {
-        match reason {
-            Interrupted::TimedOut => EvalError::TimedOut.into(),
-            Interrupted::Cancelled => EvalError::Cancelled.into(),
-            Interrupted::QueueFull(e) => EvalError::Storage(e).into(),
-            Interrupted::Lost => Self::Lost,
-        }
-    }
-}
-
-impl HasKind for QueryError {
-    fn kind(&self) -> Kind {
-        match self {
-            Self::Parse(_) | Self::RangeType(_) => Kind::Invalid,
-            Self::Eval(e) => e.kind(),
-            Self::Lost => Kind::Internal,
-        }
-    }
 }
 
 /// Maps feature flags to parser options.

@@ -2,12 +2,12 @@
 //!
 //! *Invariants:* each label set appears once, with all its sample runs. Series are returned sorted by labels.
 //!
-//! *Not here:* which heads and blocks are read (`query::querier`), resolving duplicate timestamps (`query::merge`).
+//! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
 
 use std::collections::HashMap;
 
+use super::error::storage_error;
 use super::merge::{CommitOrder, IN_HEAD, SampleRun, merge};
-use super::querier::storage_error;
 use crate::block::{PackedSeries, order};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};

@@ -15,7 +15,7 @@
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
 //!   barrier, remote ones before extracting a part.
 //!
-//! *Not here:* reading blocks (`query::querier`), fetching parts (`query::remote::heads_client`).
+//! *Not here:* reading blocks (`query::source`), fetching parts (`query::remote::heads_client`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,11 +25,13 @@ use futures::future::{OptionFuture, join_all};
 use parking_lot::{Mutex, RwLockReadGuard};
 
 use super::budget::QueryBudget;
+use super::error::storage_error;
 use super::partitions::Partitions;
-use super::querier::{Querier, storage_error};
+use super::querier::Querier;
 use super::remote::heads_client::RemotePart;
+use super::remote::wire::HeadQuery;
 use crate::error::{Error, Kind};
-use crate::head::{Head, HeadPartKind, HeadReader, SharedHead};
+use crate::head::{Head, HeadReader, SharedHead};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::ShardState;
 use crate::meta::{self, shard_group, shard_of_group};
@@ -52,22 +54,6 @@ enum TableLookup {
     HorizonOnly(Horizon),
     /// The full catalog snapshot.
     Read(Arc<TableSnapshot>),
-}
-
-/// Describes the data to read from each head.
-#[derive(Clone, Copy)]
-pub(super) struct HeadQuery<'a> {
-    pub(super) tenant: &'a TenantId,
-    pub(super) want: HeadPartKind<'a>,
-    pub(super) matchers: &'a [Matcher],
-    pub(super) range: TimeRange,
-}
-
-impl<'a> HeadQuery<'a> {
-    /// Builds a query with no matchers and an unbounded range.
-    pub(super) fn all(tenant: &'a TenantId, want: HeadPartKind<'a>) -> Self {
-        Self { tenant, want, matchers: &[], range: TimeRange::all() }
-    }
 }
 
 /// The result of reading one shard's head.

@@ -15,53 +15,14 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
+use super::error::Interrupted;
 use super::frontend::Queries;
-use super::querier::{Querier, unless_cancelled};
-use crate::error::{Error, Kind};
+use super::querier::Querier;
+use super::source::unless_cancelled;
+use crate::error::Error;
 use crate::store::fetch_stats::with_fetch_stats;
-
-/// The reason a job did not complete.
-#[derive(Debug, thiserror::Error)]
-pub enum Interrupted {
-    #[error("timed out")]
-    TimedOut,
-    #[error("cancelled")]
-    Cancelled,
-    #[error("{0}")]
-    QueueFull(Error),
-    /// The job's thread panicked or was shut down.
-    #[error("stopped unexpectedly")]
-    Lost,
-}
-
-impl From<Interrupted> for Error {
-    fn from(reason: Interrupted) -> Self {
-        match reason {
-            Interrupted::TimedOut => Error::new(Kind::Unavailable, "look-up took longer than query.timeout"),
-            Interrupted::Cancelled => Error::new(Kind::Cancelled, "look-up was canceled"),
-            Interrupted::QueueFull(e) => e,
-            Interrupted::Lost => Error::new(Kind::Internal, "look-up stopped unexpectedly"),
-        }
-    }
-}
-
-/// How a job ended, for metrics and the slow-query log.
-#[derive(Debug, Clone, Copy)]
-pub enum JobOutcome<'a> {
-    Succeeded,
-    Failed(&'a str),
-    /// The caller stopped waiting.
-    Abandoned,
-}
-
-/// A job's result. The job stays listed, and its memory charged, until this is dropped.
-#[derive(Debug)]
-pub struct JobOutput<T> {
-    pub value: T,
-    pub active: Arc<ActiveQuery>,
-}
 
 impl Queries {
     /// Runs `work` as a job.

@@ -3,14 +3,15 @@
 //! *Invariants:* each result is charged to the query's budget before the search continues. Lists are sorted and have no
 //! duplicates.
 //!
-//! *Not here:* samples (`query::querier`), response limits (`api`).
+//! *Not here:* samples (`query::source`), response limits (`api`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;
 
-use super::budget::{BatchedCharge, QueryBudget};
-use super::heads::HeadQuery;
-use super::querier::{Querier, storage_error};
+use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::error::storage_error;
+use super::querier::Querier;
+use super::remote::wire::HeadQuery;
 use crate::block::BlockReader;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
@@ -233,10 +234,4 @@ fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<V
     // Skip duplicate selectors.
     let mut seen = HashSet::new();
     selectors.iter().filter(|m| seen.insert(*m)).map(|m| cancellable(m, budget)).collect()
-}
-
-/// Returns matchers whose regexes abort when the query is cancelled.
-pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
-    let stopped = budget.stopped();
-    matchers.iter().map(|m| m.until(&stopped)).collect()
 }

@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. `frontend` parses the query, and `job` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
-//! 3. `remote::fragments_client` sends fragments to other nodes, while `querier` reads heads and blocks.
+//! 3. `remote::fragments_client` sends fragments to other nodes, while `source` reads heads and blocks.
 //! 4. `promql` evaluates the plan.
 //!
 //! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
@@ -22,6 +22,7 @@ pub mod active;
 pub mod batch;
 pub mod blocks;
 pub mod budget;
+mod error;
 mod federated;
 pub mod frontend;
 pub mod gather;
@@ -41,15 +42,16 @@ pub mod search;
 mod selections;
 pub mod settled;
 pub mod slow;
+pub mod source;
 pub mod statistics;
 pub mod stored;
 #[cfg(test)]
 mod tests;
 
-pub use active::{ActiveQueries, ActiveQuery, QueryId, QueryJob, QueryKind};
+pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind};
 pub use batch::QueryBatch;
-pub use frontend::{Queries, QueryError, QueryOptions, QueryOutput, QueryRequest, parse_options};
-pub use job::JobOutput;
+pub use error::QueryError;
+pub use frontend::{Queries, QueryOptions, QueryOutput, QueryRequest, parse_options};
 pub use metrics::Metrics;
 pub use newest::NewestSample;
 pub use querier::Querier;

@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::active::QueryJob;
+use super::active::{JobOutput, QueryJob};
 use super::budget::BatchedCharge;
 use super::frontend::Queries;
-use super::job::JobOutput;
 use crate::error::Error;
 use crate::model::{Columns, Histogram, Labels, Matcher, Sight, TimeRange, is_stale};
 use crate::promql::exec::column::Sample;

@@ -16,10 +16,9 @@ use prost::encoding::{WireType, encode_key, encode_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::active::{ActiveQuery, QueryJob};
+use super::active::{ActiveQuery, JobOutput, QueryJob};
 use super::frontend::{Queries, check_length};
-use super::job::JobOutput;
-use super::querier::TenantSource;
+use super::source::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::active::ActiveQuery;
-use super::frontend::QueryError;
+use super::error::QueryError;
 use super::metrics::{CacheOutcome, Metrics};
 use super::settled::{HistoryVersion, Settled};
 use crate::model::{StepGrid, TenantId};

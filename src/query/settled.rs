@@ -6,8 +6,9 @@
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
 use super::budget::QueryBudget;
-use super::heads::{HeadQuery, HeadRead};
+use super::heads::HeadRead;
 use super::querier::Querier;
+use super::remote::wire::HeadQuery;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::backfill::{leader_max_lateness_ms, oldest_in_heads};

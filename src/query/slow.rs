@@ -7,8 +7,7 @@
 
 use std::time::Duration;
 
-use super::active::ActiveQuery;
-use super::job::JobOutcome;
+use super::active::{ActiveQuery, JobOutcome};
 use crate::config::LiveConfig;
 use crate::model::StepGrid;
 use crate::promql::exec::Times;

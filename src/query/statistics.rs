@@ -13,11 +13,10 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
-use super::budget::{BatchedCharge, QueryBudget};
-use super::heads::HeadQuery;
-use super::lookup::cancellable;
+use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::querier::Querier;
 use super::remote::heads_client::ChargeGuard;
+use super::remote::wire::HeadQuery;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use super::budget::{NodeBudget, QueryBudget};
-use super::heads::HeadQuery;
 use super::querier::Querier;
+use super::remote::wire::HeadQuery;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};

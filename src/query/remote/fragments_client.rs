@@ -14,30 +14,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::join_all;
-use futures::stream::BoxStream;
 
 use super::heads_client::{ChargeGuard, MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
-use super::wire::decompress;
+use super::wire::{EvaluateRpc, decompress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::model::{NodeId, ShardId};
-use crate::peers::PeerError;
 use crate::promql::exec::Times;
 use crate::promql::exec::partial::{self, Partial, Partials, Reader, Shape};
 use crate::promql::exec::result::QueryResult;
 use crate::promql::plan::{Fragment, Op, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
-use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
+use crate::proto::v1::{EvaluateRequest, Failure};
 use crate::query::budget::QueryBudget;
 use crate::query::frontend::QueryEvaluator;
 use crate::query::heads::LocalShards;
 use crate::query::metrics::Distribution;
 use crate::query::partitions::{Partitions, only_map};
-use crate::query::querier::{Querier, RestrictedSource};
-
-/// Sends an `Evaluate` request to a node.
-pub type EvaluateRpc =
-    Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
+use crate::query::querier::Querier;
+use crate::query::source::RestrictedSource;
 
 /// Requests the fragments of one query from other nodes.
 struct FragmentClient<'a> {

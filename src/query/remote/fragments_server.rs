@@ -16,8 +16,8 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use tokio::runtime::Handle;
 
-use super::fragments_client::{EvaluateRpc, shapes};
-use super::wire::compress;
+use super::fragments_client::shapes;
+use super::wire::{EvaluateRpc, compress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta::ShardMap;
 use crate::model::{Epoch, ShardId, StepGrid, TenantId};
@@ -28,11 +28,11 @@ use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
-use crate::query::active::{ActiveQuery, QueryJob, QueryKind};
+use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
-use crate::query::job::JobOutput;
 use crate::query::partitions::{Partitions, only_map};
-use crate::query::querier::{Querier, RestrictedSource};
+use crate::query::querier::Querier;
+use crate::query::source::RestrictedSource;
 
 /// Interval between empty messages while a fragment is being evaluated.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);

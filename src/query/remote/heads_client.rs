@@ -19,7 +19,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
 use super::quorum::QuorumWatcher;
-use super::wire::{self, request_of};
+use super::wire::{self, HeadQuery, request_of};
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::head::{Head, PartReader};
@@ -28,7 +28,6 @@ use crate::model::NodeId;
 use crate::peers::PeerError;
 use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
 use crate::query::budget::QueryBudget;
-use crate::query::heads::HeadQuery;
 use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.

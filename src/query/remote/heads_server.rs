@@ -25,9 +25,8 @@ use crate::ingest::shard::ingester::Shard;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
 use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
-use crate::query::budget::{NodeBudget, QueryBudget};
+use crate::query::budget::{NodeBudget, QueryBudget, cancellable};
 use crate::query::heads::LockedShard;
-use crate::query::lookup::cancellable;
 use crate::query::permits::FairSemaphore;
 use crate::raft::GroupId;
 

@@ -5,4 +5,4 @@ pub mod fragments_server;
 pub mod heads_client;
 pub mod heads_server;
 pub(crate) mod quorum;
-pub(crate) mod wire;
+pub mod wire;

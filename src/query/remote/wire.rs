@@ -5,17 +5,38 @@
 //! *Not here:* the encoding of a part (`head`), the client (`query::remote::heads_client`), the server (`query::remote::heads_server`).
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 
 use crate::head::{HeadPartKind, RestoreError};
-use crate::model::{MatchOp, Matcher, TenantId, TimeRange};
-use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
+use crate::model::{MatchOp, Matcher, NodeId, TenantId, TimeRange};
+use crate::peers::{MESSAGE_BYTES, PeerError, compress_zstd, decompress_zstd};
 use crate::proto::v1::label_matcher::Op;
 use crate::proto::v1::read_head_request::Want as WantWire;
-use crate::proto::v1::{HeadPiece, LabelMatcher, ReadHeadRequest};
-use crate::query::heads::HeadQuery;
+use crate::proto::v1::{EvaluatePiece, EvaluateRequest, HeadPiece, LabelMatcher, ReadHeadRequest};
 use crate::raft::GroupId;
+
+/// Sends an `Evaluate` request to a node.
+pub type EvaluateRpc =
+    Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
+
+/// Describes the data to read from each head.
+#[derive(Clone, Copy)]
+pub(crate) struct HeadQuery<'a> {
+    pub(crate) tenant: &'a TenantId,
+    pub(crate) want: HeadPartKind<'a>,
+    pub(crate) matchers: &'a [Matcher],
+    pub(crate) range: TimeRange,
+}
+
+impl<'a> HeadQuery<'a> {
+    /// Builds a query with no matchers and an unbounded range.
+    pub(crate) fn all(tenant: &'a TenantId, want: HeadPartKind<'a>) -> Self {
+        Self { tenant, want, matchers: &[], range: TimeRange::all() }
+    }
+}
 
 /// The reason a piece cannot be decoded.
 #[derive(Debug, thiserror::Error)]

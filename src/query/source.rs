@@ -1,0 +1,283 @@
+//! Presents a tenant's heads and blocks as one source.
+//!
+//! *Terms:*
+//! - *flush floor*: the sequence number of a shard's last completed flush.
+//! - *partition*: the series of one shard.
+//!
+//! *Flow:*
+//! 1. Pass the read barrier, once per query.
+//! 2. For each selector, read all heads, then the blocks up to each shard's flush floor.
+//! 3. Group the samples by series and return one cursor per series.
+//!
+//! *Invariants:*
+//! - A read starts with one read index per shard, so it sees every write acknowledged before it.
+//! - A shard's flush floor is read after its head, and the table view includes everything any shard has flushed. Blocks
+//!   above the floor are skipped, because the head still held their samples.
+//! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
+//!
+//! *Not here:* local and remote heads (`query::heads`), look-ups without samples (`query::lookup`), assembling series
+//! (`query::gather`, `query::merge`), evaluation (`promql`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+
+use super::active::ActiveQuery;
+use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::error::storage_error;
+use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::heads::{HeadRead, LocalShards, MissingData};
+use super::partitions::{Partitioner, Partitions, only_map};
+use super::querier::Querier;
+use super::remote::wire::HeadQuery;
+use super::selections::Selections;
+use crate::block::{self, PackedSeries};
+use crate::error::{Error, Kind};
+use crate::head::{HeadPartKind, HeadReader};
+use crate::meta::shard_group;
+use crate::model::{Matcher, Sight, TenantId};
+use crate::promql::source::{SelectRequest, SeriesSet, Source};
+use crate::raft::GroupId;
+use crate::store::FetchStats;
+use crate::store::catalog::snapshot::Block;
+use crate::store::fetch_stats::with_fetch_stats;
+
+/// Blocks read concurrently by one select.
+const BLOCKS_IN_FLIGHT: usize = 8;
+
+impl Querier {
+    /// Creates the source for one query. Fetches and memory are accounted to `active`.
+    pub fn source(self: &Arc<Self>, active: &ActiveQuery) -> TenantSource {
+        TenantSource {
+            querier: Arc::clone(self),
+            tenant: active.job.tenant.clone(),
+            stats: Arc::clone(&active.fetched),
+            budget: Arc::clone(&active.budget),
+            stop: active.stop.clone(),
+            barrier: OnceCell::new(),
+            gaps: None,
+            source_tenants: Vec::new(),
+            selections: None,
+        }
+    }
+
+    /// Selects the matching series with their samples.
+    pub(super) async fn select(
+        &self,
+        local: &LocalShards,
+        tenant: &TenantId,
+        request: &SelectRequest,
+        budget: &QueryBudget,
+    ) -> Result<SeriesSet, Error> {
+        let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
+        let sight = Sight { range, ..request.sight };
+        let matchers = cancellable(&request.matchers, budget);
+        let mut charges = BatchedCharge::new(budget);
+        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
+            head.select_within(matchers, sight, |one| charges.charge((one.bytes() + SERIES_BYTES) as u64))
+        };
+        let query = HeadQuery { tenant, want: HeadPartKind::Samples, matchers: &matchers, range };
+        let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+        let mut gathered = SeriesCollector::default();
+        for head in heads {
+            gathered.add_head(head.epoch(), head.found?);
+        }
+        if !blocks.is_empty() {
+            // Boxed, like other rare paths, to keep the future of every select small.
+            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, local), budget)).await?;
+        }
+        // A cancelled regex matcher returns unreliable matches.
+        budget.check()?;
+        let map = local.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
+        let partitioner = Partitioner::new(map, tenant);
+        let series = gathered.into_series(|labels| partitioner.of(labels));
+        budget.check_series(series.len() as u64)?;
+        Ok(SeriesSet { series, warnings: local.warnings() })
+    }
+
+    async fn add_blocks(
+        &self,
+        gathered: &mut SeriesCollector,
+        blocks: Vec<Arc<Block>>,
+        (matchers, sight, local): (&[Matcher], Sight, &LocalShards),
+        budget: &QueryBudget,
+    ) -> Result<(), Error> {
+        let only = &local.only;
+        let read = |block: Arc<Block>| async move {
+            let reader = self.blocks.open(&block).await?;
+            let before = AtomicU64::new(0);
+            let admit = |bytes: usize| {
+                before.fetch_add(bytes as u64, Ordering::Relaxed);
+                budget.charge(bytes as u64).map_err(block::Error::Refused)
+            };
+            let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
+            let found = reader.select_hashes(matchers, sight, wanted, &admit).await.map_err(storage_error)?;
+            // The memory needed for decoding is known only now.
+            let shared = found.first().map_or(0, PackedSeries::shared_bytes);
+            let each = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
+            let bytes = (shared + found.iter().map(each).sum::<usize>()) as u64;
+            budget.charge(bytes.saturating_sub(before.into_inner()))?;
+            Ok::<_, Error>((block, found))
+        };
+        let reads = blocks.into_iter().map(|block| async move {
+            match read(block).await {
+                Err(e) if local.skip_unavailable(&e) => Ok(None),
+                read => read.map(Some),
+            }
+        });
+        let read: Vec<_> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
+        for (block, found) in read.into_iter().flatten() {
+            gathered.add_block((block.tags.epoch.map_or(0, |e| e.0), block.tags.sequence), found);
+        }
+        Ok(())
+    }
+
+    /// Reads all heads, and lists the blocks that hold the rest of the range.
+    pub(super) async fn read<T>(
+        &self,
+        local: &LocalShards,
+        query: HeadQuery<'_>,
+        budget: &QueryBudget,
+        from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
+    ) -> Result<(Vec<HeadRead<T>>, Vec<Arc<Block>>), Error> {
+        let heads = self.read_heads(local, query, budget, from_head).await?;
+        let blocks = match self.blocks_in(query.tenant, &heads, query.range).await {
+            Err(e) if local.skip_unavailable(&e) => Vec::new(),
+            blocks => blocks?,
+        };
+        let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
+        let in_table = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
+            // Skip shards outside the requested partitions; their flush floors were not read.
+            Some((epoch, shard)) if local.only.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => false,
+            Some((epoch, shard)) => {
+                floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
+            }
+            None => true,
+        };
+        Ok((heads, blocks.into_iter().filter(in_table).collect()))
+    }
+}
+
+/// One tenant's samples, for one query.
+pub struct TenantSource {
+    pub(super) querier: Arc<Querier>,
+    pub(super) tenant: TenantId,
+    stats: Arc<FetchStats>,
+    budget: Arc<QueryBudget>,
+    stop: CancellationToken,
+    barrier: OnceCell<LocalShards>,
+    /// Set if the client allows a partial response.
+    gaps: Option<Arc<MissingData>>,
+    /// Tenants to read instead of `tenant`, if not empty.
+    source_tenants: Vec<TenantId>,
+    /// Set if a batch of queries shares this source.
+    selections: Option<Selections>,
+}
+
+impl TenantSource {
+    /// Reads `tenants`, if not empty, instead of the query's own tenant.
+    pub(super) fn of_tenants(self, tenants: &[TenantId]) -> Self {
+        Self { source_tenants: tenants.to_vec(), ..self }
+    }
+
+    /// Caches selections, so that a batch of queries reads identical ones once.
+    pub(super) fn shared(self) -> Self {
+        Self { selections: Some(Selections::default()), ..self }
+    }
+
+    /// Whether the source reads other tenants and labels each series with its tenant.
+    pub(super) fn is_federated(&self) -> bool {
+        !self.source_tenants.is_empty()
+    }
+
+    /// If `allowed`, skips unavailable data with a warning.
+    pub(super) fn partial(self, allowed: bool) -> Self {
+        Self { gaps: allowed.then(Arc::default), ..self }
+    }
+
+    /// Whether a partial response is allowed.
+    pub(super) fn is_partial(&self) -> bool {
+        self.gaps.is_some()
+    }
+
+    /// Passes the read barrier once per query: all selectors see at least the writes acknowledged when the first began.
+    pub(super) async fn local(&self) -> &LocalShards {
+        match self.barrier.get() {
+            Some(local) => local,
+            None => {
+                let begin = || async { self.querier.barrier().await.with_gaps(self.gaps.clone()) };
+                Box::pin(self.barrier.get_or_init(begin)).await
+            }
+        }
+    }
+
+    /// Awaits `reading` unless the query is cancelled. Retries against an unavailable bucket outlast any client.
+    pub(super) async fn unless_cancelled<T>(
+        &self,
+        reading: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        unless_cancelled(&self.stop, reading).await
+    }
+}
+
+/// Awaits `reading` unless `stop` fires first.
+pub(super) async fn unless_cancelled<T>(
+    stop: &CancellationToken,
+    reading: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => Err(Error::new(Kind::Cancelled, "the query was cancelled")),
+        read = reading => read,
+    }
+}
+
+impl Source for TenantSource {
+    fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        let reading = async {
+            if let Some(known) = self.selections.as_ref().and_then(|selections| selections.find(request)) {
+                return Ok(known);
+            }
+            let local = self.local().await;
+            let found = match self.is_federated() {
+                true => {
+                    Box::pin(self.querier.select_federated(local, &self.source_tenants, request, &self.budget)).await?
+                }
+                false => self.querier.select(local, &self.tenant, request, &self.budget).await?,
+            };
+            Ok(match &self.selections {
+                Some(selections) => selections.insert(request, found),
+                None => found,
+            })
+        };
+        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(reading)))
+    }
+}
+
+/// A source that restricts some requests to a subset of the partitions.
+pub(super) struct RestrictedSource<'a> {
+    pub(super) source: &'a TenantSource,
+    /// The shards read for `requests`.
+    pub(super) local: LocalShards,
+    /// The restricted requests, compared by address.
+    pub(super) requests: Vec<&'a SelectRequest>,
+}
+
+impl Source for RestrictedSource<'_> {
+    fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        let TenantSource { querier, tenant, stats, budget, .. } = self.source;
+        if !self.requests.iter().any(|r| std::ptr::eq(*r, request)) {
+            return self.source.select(request);
+        }
+        if self.local.only.as_ref().is_some_and(Partitions::is_empty) {
+            return Box::pin(async { Ok(SeriesSet::default()) });
+        }
+        let reading = querier.select(&self.local, tenant, request, budget);
+        Box::pin(with_fetch_stats(Arc::clone(stats), self.source.unless_cancelled(reading)))
+    }
+}
