@@ -3,7 +3,7 @@
 //! *Invariants:* samples take the real flush path: close the window, write the block, reopen its Parquet files, drop
 //! the window. Results are merged by the same code as a node's queries.
 //!
-//! *Not here:* the log, several shards, the catalog (`tests/e2e_node.rs`).
+//! *Not here:* the log, several shards, the catalog (`tests/e2e/node.rs`).
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,15 +1,11 @@
 //! A node reports corruption in the middle of its log, and continues with the intact entries after a repair.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use support::node::Setup;
-use support::now_ms;
-use support::writer::{AckStatus, Ledger};
+use crate::support::node::Setup;
+use crate::support::now_ms;
+use crate::support::writer::{AckStatus, Ledger};
 
 const METRIC: &str = "log_test";
 const SERIES: usize = 20;
@@ -29,7 +25,7 @@ fn segments(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the number of samples stored between `from` and `to`.
-async fn found(api: &support::http::Api, from: i64, to: i64) -> usize {
+async fn found(api: &crate::support::http::Api, from: i64, to: i64) -> usize {
     let result = api.instant(&format!("sum(count_over_time({METRIC}[{}ms]))", to - from + 1), to).await.unwrap();
     result[0]["value"][1].as_str().map_or(0, |count| count.parse().unwrap())
 }

@@ -1,15 +1,11 @@
 //! Samples leave the table when they are older than their tenant's retention, which takes effect with a reload.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::path::Path;
 
-use support::http::Api;
-use support::node::Setup;
-use support::now_ms;
-use support::writer::{Row, encode};
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::now_ms;
+use crate::support::writer::{Row, encode};
 
 const DAY: i64 = 86_400_000;
 

@@ -2,10 +2,6 @@
 //!
 //! `METROLITH_RULES_SECONDS=600` extends the phase in which nodes are killed.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
@@ -19,12 +15,13 @@ use axum::routing::post;
 use metrolith::env::{Clock, SystemClock};
 use parking_lot::Mutex;
 use serde_json::Value;
-use support::cluster::Cluster;
-use support::http::Api;
-use support::node::Setup;
-use support::program::Program;
-use support::writer::{encode, send, send_as};
-use support::{missing, now_ms, tool, until};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::program::Program;
+use crate::support::writer::{encode, send, send_as};
+use crate::support::{missing, now_ms, tool, until};
 
 /// The number of rule groups, and their evaluation interval.
 const GROUPS: usize = 12;
@@ -204,7 +201,7 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
         return missing("the package prometheus-alertmanager, whose templates are in /usr/share,");
     }
     let dir = tempfile::tempdir().unwrap();
-    let address = format!("127.0.0.1:{}", support::free_port());
+    let address = format!("127.0.0.1:{}", crate::support::free_port());
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: none}\nreceivers: [{name: none}]\n").unwrap();
     let mut run = Command::new(alertmanager);
     run.args(["--cluster.listen-address=", "--config.file=am.yml", "--storage.path=am"]);

@@ -1,17 +1,14 @@
 //! Nodes that restart after their addresses or the cluster's membership have changed.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::time::Duration;
 
 use serde_json::Value;
-use support::cluster::Cluster;
-use support::http::Api;
-use support::node::Setup;
-use support::writer::Ledger;
-use support::{now_ms, until};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::writer::Ledger;
+use crate::support::{now_ms, until};
 
 const METRIC: &str = "moved";
 const SHARDS: &[(&str, &str)] = &[("shards", "4"), ("flush-check-interval", "500ms")];

@@ -1,9 +1,5 @@
 //! Third-party clients against a node: promtool, curl, Python libraries, Prometheus, a browser and Grafana's requests.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -13,11 +9,12 @@ use axum::routing::{get, post};
 use metrolith::proto::prometheus::{BucketSpan, Histogram, Label, TimeSeries, WriteRequest, histogram};
 use prost::Message;
 use serde_json::{Value, json};
-use support::http::sorted;
-use support::node::{Node, Setup};
-use support::program::Program;
-use support::writer::{Row, encode, send};
-use support::{now_ms, prometheus, python, tool, until};
+
+use crate::support::http::sorted;
+use crate::support::node::{Node, Setup};
+use crate::support::program::Program;
+use crate::support::writer::{Row, encode, send};
+use crate::support::{now_ms, prometheus, python, tool, until};
 
 /// Starts a node with `m{series="0"|"1"}`, sampled every ten seconds over the last five minutes.
 async fn node_with_data(setup: &Setup) -> (Node, i64) {

@@ -1,15 +1,11 @@
 //! Late samples, series limits and clocks in a cluster: all nodes accept and reject the same samples.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::time::Duration;
 
-use support::cluster::Cluster;
-use support::http::Api;
-use support::writer::{Row, encode};
-use support::{now_ms, until};
+use crate::support::cluster::Cluster;
+use crate::support::http::Api;
+use crate::support::writer::{Row, encode};
+use crate::support::{now_ms, until};
 
 const DAY: i64 = 86_400_000;
 const SETTINGS: &[(&str, &str)] = &[("shards", "4"), ("limits-max-global-series-per-user", "1000")];

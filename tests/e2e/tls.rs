@@ -1,9 +1,5 @@
 //! Mutual TLS between nodes: authentication, certificate rotation, and a cluster of real nodes.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +13,6 @@ use metrolith::peers::tls::Tls;
 use metrolith::proto::v1::JoinRequest;
 use prometheus_client::registry::Registry;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
-use support::node::Setup;
-use support::writer::Ledger;
-use support::{now_ms, until};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -27,6 +20,10 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::Server;
+
+use crate::support::node::Setup;
+use crate::support::writer::Ledger;
+use crate::support::{now_ms, until};
 
 /// The server name in all node certificates.
 const SERVER_NAME: &str = "metrolith.internal";

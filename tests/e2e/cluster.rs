@@ -1,9 +1,5 @@
 //! A cluster of real nodes: every node serves all acknowledged writes, whichever node crashes.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,10 +7,11 @@ use std::time::Duration;
 use metrolith::env::{Clock, SystemClock};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use support::cluster::Cluster;
-use support::http::Api;
-use support::writer::{Ledger, encode, send};
-use support::{now_ms, until};
+
+use crate::support::cluster::Cluster;
+use crate::support::http::Api;
+use crate::support::writer::{Ledger, encode, send};
+use crate::support::{now_ms, until};
 
 const METRIC: &str = "cluster_test";
 /// The number of concurrent writers, each with its own series.
@@ -311,7 +308,7 @@ async fn resharding_works_under_load() {
     let (status, message) = apis[1].post("/api/v1/admin/cluster/reshard?shards=5", &[], Vec::new()).await.unwrap();
     assert_eq!(status, 204, "{message}");
     // The old shards are sealed, flushed and then removed.
-    support::until("the old epoch to retire", Duration::from_secs(120), || async {
+    crate::support::until("the old epoch to retire", Duration::from_secs(120), || async {
         let status = cluster.status().await?;
         (status["epochs"].as_array()?.len() == 1 && status["shards"] == 5).then_some(())
     })
@@ -330,7 +327,7 @@ async fn wait_until_quiesced(cluster: &Cluster, groups: u64) {
     let apis = cluster.apis();
     let want = format!("metrolith_raft_quiet_groups {groups}\n");
     for n in cluster.running() {
-        support::until("groups to quiesce", Duration::from_secs(60), || async {
+        crate::support::until("groups to quiesce", Duration::from_secs(60), || async {
             let (_, text) = apis[n].get("/metrics").await.ok()?;
             text.contains(&want).then_some(())
         })
@@ -400,7 +397,7 @@ async fn a_cluster_grows_and_shrinks_under_load() {
         words.extend((leaves == 2).then_some("--fewer-copies"));
         let reported = command(&first[0].url, &words).await;
         assert!(reported.status.success() && message(&reported).contains("has no replicas"), "{reported:?}");
-        support::until("a drained node to be removed", Duration::from_secs(120), || async {
+        crate::support::until("a drained node to be removed", Duration::from_secs(120), || async {
             let reported = command(&first[0].url, &["remove", &node]).await;
             (reported.status.success() && message(&reported).contains("removed from the cluster")).then_some(())
         })

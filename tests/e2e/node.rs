@@ -1,18 +1,15 @@
 //! Black-box tests of one node: its HTTP pages, its own metrics and the CLI.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use support::http::Api;
-use support::node::{Node, Setup};
-use support::writer::{Ledger, encode, send};
-use support::{now_ms, root, until};
 use tokio::io::AsyncReadExt;
+
+use crate::support::http::Api;
+use crate::support::node::{Node, Setup};
+use crate::support::writer::{Ledger, encode, send};
+use crate::support::{now_ms, root, until};
 
 fn metrolith(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_metrolith")).args(args).output().unwrap()

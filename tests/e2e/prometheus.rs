@@ -4,21 +4,16 @@
 //! it is then restarted without targets, so that both servers keep identical samples. In the other, both receive
 //! synthetic samples. Both servers evaluate the queries in `prometheus_2_42/*.txt` at the same times.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "test code, helpers included")]
-
-mod prometheus_2_42;
-mod support;
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use prometheus_2_42::compare::{QueryMode, check_responses};
-use prometheus_2_42::data;
-use prometheus_2_42::questions::{self, Mark, MarkedQuery};
-use support::http::Api;
-use support::node::Setup;
-use support::prometheus::RemoteWrite;
-use support::{missing, now_ms, prometheus, until, writer};
+use crate::prometheus_2_42::compare::{QueryMode, check_responses};
+use crate::prometheus_2_42::data;
+use crate::prometheus_2_42::questions::{self, Mark, MarkedQuery};
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::prometheus::RemoteWrite;
+use crate::support::{missing, now_ms, prometheus, until, writer};
 
 /// The evaluation times, in milliseconds.
 struct EvalTimes {

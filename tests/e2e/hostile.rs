@@ -2,16 +2,9 @@
 //!
 //! `METROLITH_HOSTILE_SERIES` sets how many series the node holds (a million takes a release build: `METROLITH_BIN`).
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::time::Duration;
 
 use serde_json::Value;
-use support::node::{Node, Setup};
-use support::writer::{Row, encode, send};
-use support::{memory, now_ms, until};
 
 /// The default number of series.
 const SERIES: usize = 20_000;
@@ -47,6 +40,10 @@ enum ExpectedResponse {
     LimitOr(&'static str),
 }
 use ExpectedResponse::{Contains, LimitOr, ResultOrLimit, Rows};
+
+use crate::support::node::{Node, Setup};
+use crate::support::writer::{Row, encode, send};
+use crate::support::{memory, now_ms, until};
 
 impl Hostile {
     async fn start(dir: &std::path::Path) -> Self {

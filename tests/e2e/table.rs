@@ -1,20 +1,17 @@
 //! Tables are open: DuckDB, deltalake and Polars read the same samples as PromQL, from a directory and from S3, but
 //! cannot write.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
-use support::http::Api;
-use support::node::Setup;
-use support::s3::{S3, S3Behaviour};
-use support::writer::{encode, send};
-use support::{now_ms, python, root, until};
+
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::s3::{S3, S3Behaviour};
+use crate::support::writer::{encode, send};
+use crate::support::{now_ms, python, root, until};
 
 const METRIC: &str = "room_temperature_celsius";
 const HOUR: i64 = 3_600_000;

@@ -1,15 +1,11 @@
 //! HA pairs: of two senders distinguished by a replica label, only the elected one's samples are stored.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod support;
-
 use std::time::Duration;
 
-use support::http::Api;
-use support::node::Setup;
-use support::writer::{Row, encode};
-use support::{now_ms, until};
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::writer::{Row, encode};
+use crate::support::{now_ms, until};
 
 /// Writes one sample for each of two HA clusters as `replica`.
 async fn write(api: &Api, replica: &str, t: i64, value: f64) -> u16 {

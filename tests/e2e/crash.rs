@@ -1,10 +1,5 @@
 //! After `kill -9` at any moment, a restarted node has every acknowledged sample exactly once.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod source;
-mod support;
-
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,10 +10,11 @@ use metrolith::env::{Clock, SystemClock};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
-use support::http::Api;
-use support::node::Setup;
-use support::now_ms;
-use support::writer::{AckStatus, Ledger, value_of};
+
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::now_ms;
+use crate::support::writer::{AckStatus, Ledger, value_of};
 
 const METRIC: &str = "crash_test";
 /// The number of concurrent writers, each with its own series.
@@ -107,7 +103,7 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
 
 /// Returns the names of all crash points in the sources.
 fn crash_points() -> BTreeSet<String> {
-    let sources = source::all();
+    let sources = crate::source::all();
     let calls = sources.iter().flat_map(|s| s.text.split("crash::point(\"").skip(1));
     calls.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())).collect()
 }
@@ -190,9 +186,9 @@ async fn crash_in_flush(point: &str) {
 
 /// Checks with an external reader that the table itself holds each sample once.
 fn assert_table_count(dir: &Path, expected: usize) {
-    let Some(python) = support::python::find() else { return };
+    let Some(python) = crate::support::python::find() else { return };
     let table = dir.join("data/bucket/tables/anonymous");
-    let found = support::python::run(&python, "sql/count.py", &[table.to_str().unwrap(), METRIC], &[]);
+    let found = crate::support::python::run(&python, "sql/count.py", &[table.to_str().unwrap(), METRIC], &[]);
     assert_eq!(found, json!({"samples": expected, "distinct": expected}));
 }
 

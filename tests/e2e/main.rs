@@ -1,0 +1,25 @@
+//! End-to-end tests of the real binary. They share one test program, so that their support code is built and linked once.
+
+#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
+
+#[path = "../prometheus_2_42/mod.rs"]
+mod prometheus_2_42;
+#[path = "../source/mod.rs"]
+mod source;
+#[path = "../support/mod.rs"]
+mod support;
+
+mod clients;
+mod cluster;
+mod crash;
+mod hostile;
+mod lateness;
+mod log;
+mod membership;
+mod node;
+mod pairs;
+mod prometheus;
+mod retention;
+mod rules;
+mod table;
+mod tls;
