@@ -35,7 +35,7 @@ test-others:
 	cargo test --locked --lib --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
 
 doc:
-	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --no-deps --document-private-items --quiet
+	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features metrolith/testkit --no-deps --document-private-items --quiet
 
 deny: # licences, sources and duplicates; advisories need the network and run elsewhere
 	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \

@@ -53,4 +53,5 @@ pub mod node;
 
 pub mod cli;
 
+#[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
