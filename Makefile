@@ -4,15 +4,15 @@
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-verify: fmt ## what must hold before a change lands
+verify: fmt ## all checks that must pass before a change lands
 	$(MAKE) --no-print-directory test BESIDE=lint
 	$(MAKE) --no-print-directory deny chaos-short
 
 fmt:
 	cargo fmt --all --check
 
-lint: # takes the processors while the tests of real nodes wait
-	@# Only one cargo at a time builds: the tests, which are built, begin first.
+lint: # uses the CPU while the end-to-end tests wait
+	@# cargo locks the target directory: let the tests, which are already built, start first.
 	@sleep 15
 	nice -n 19 $(MAKE) --no-print-directory --jobs=1 clippy doc
 
@@ -27,7 +27,7 @@ test: ## unit, end-to-end and documentation tests, 40 seeds of the simulated clu
 
 .PHONY: test-simulated test-others
 test-simulated:
-	@# Its clusters have a time of their own; those of real nodes beside it do not.
+	@# Simulated time is immune to a low priority, unlike the real nodes that run beside it.
 	METROLITH_SEEDS=40 nice -n 10 cargo test --locked --test simulate
 
 tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
@@ -52,25 +52,25 @@ fix: ## format, apply clippy's suggestions, write the generated page
 	cargo fmt
 	cargo run --quiet -- config docs > target/configuration.md && mv target/configuration.md docs/configuration.md
 
-tools: ## fetch what the end-to-end tests compare with, into target/tools
+tools: ## fetch the programs that the end-to-end tests need, into target/tools
 	./scripts/tools.sh
 
 bench: ## criterion benches
 	cargo bench --benches
 
-peers: ## processor and memory on one load: METROLITH_BINS="old=PATH new=PATH", beside VictoriaMetrics and Prometheus
+peers: ## CPU time and memory of writes: METROLITH_BINS="old=PATH new=PATH", beside VictoriaMetrics and Prometheus
 	./scripts/peers.sh
 
-query-peers: ## the same of queries over the same data
+query-peers: ## CPU time and memory of queries, beside the same peers
 	./scripts/peers.sh query_peers
 
-rule-peers: ## the same of rules over the same series
+rule-peers: ## CPU time of rules, beside Prometheus
 	./scripts/peers.sh rule_peers
 
-cluster-cost: ## processor time of three nodes beside that of one, for the same writes and queries
+cluster-cost: ## CPU time of three nodes beside that of one, for the same writes and queries
 	./scripts/peers.sh cluster_cost
 
-idle-cost: ## processor time of a cluster with a thousand silent shards, and how soon one of them takes a write
+idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the latency of the first write
 	./scripts/peers.sh idle_cost
 
 memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
