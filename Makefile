@@ -1,5 +1,5 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -14,7 +14,13 @@ fmt:
 lint: # uses the CPU while the end-to-end tests wait
 	@# cargo locks the target directory: let the tests, which are already built, start first.
 	@sleep 15
-	nice -n 19 $(MAKE) --no-print-directory --jobs=1 clippy doc
+	nice -n 19 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python
+
+venv := target/tools/venv/bin
+lint-python:
+	@if [ -x $(venv)/mypy ] || [ "$$CI" = true ]; then \
+	  $(venv)/ruff check --no-cache scripts tests && $(venv)/mypy --strict --cache-dir target/mypy scripts; \
+	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
 	cargo clippy --all-targets --locked -- -D warnings

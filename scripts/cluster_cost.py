@@ -19,8 +19,9 @@ import tempfile
 import time
 import urllib.request
 
-import peers
 import query_peers
+
+import peers
 
 NODES = int(os.environ.get("NODES", "3"))
 SERIES = int(os.environ.get("SERIES", "50000"))

@@ -87,7 +87,7 @@ class Server:
 
     def version(self) -> str:
         """The version that the binary reports."""
-        said = subprocess.run([self.program, "--version"], capture_output=True, text=True, timeout=60)
+        said = subprocess.run([self.program, "--version"], capture_output=True, text=True, timeout=60, check=False)
         found = re.search(r"\bv?(\d+\.\d+[^\s,)]*)", said.stdout + said.stderr)
         return found[1] if found else self.packaged_version()
 

@@ -17,7 +17,6 @@ import pathlib
 import re
 import signal
 import struct
-import subprocess
 import sys
 import tempfile
 import time

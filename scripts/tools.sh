@@ -53,10 +53,10 @@ if ! command -v helm >/dev/null && [ ! -x "$tools/helm/bin/helm" ]; then
   fi
 fi
 
-if ! "$tools/venv/bin/python" -c 'import duckdb, deltalake, pyarrow, polars, prometheus_api_client, kubernetes_validate' 2>/dev/null; then
+if ! "$tools/venv/bin/python" -c 'import duckdb, deltalake, pyarrow, polars, prometheus_api_client, kubernetes_validate, mypy, ruff' 2>/dev/null; then
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"
   python3 -m venv "$tools/venv"
   "$tools/venv/bin/pip" install -q --disable-pip-version-check -r tests/sql/requirements.txt \
-    -r tests/clients/requirements.txt -r tests/deploy/requirements.txt
+    -r tests/clients/requirements.txt -r tests/deploy/requirements.txt -r scripts/requirements.txt
 fi
 echo "tools: ready in $tools"

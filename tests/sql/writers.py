@@ -34,7 +34,7 @@ for name, operation in operations.items():
     try:
         operation()
         refused[name] = None
-    except Exception as e:
+    except Exception as e:  # noqa: BLE001
         refused[name] = str(e)
 print(json.dumps(refused))
 sys.stdout.flush()
