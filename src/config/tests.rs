@@ -275,3 +275,9 @@ fn the_unused_setting_roles_is_accepted_with_a_warning() {
     let loaded = Config::load(None, &|_| None, &[("roles".to_owned(), "all".to_owned())]).unwrap();
     assert!(loaded.warnings[0].contains("roles has no effect"), "{:?}", loaded.warnings);
 }
+
+#[test]
+fn booleans_ignore_case_and_an_empty_log_level_is_the_default() {
+    let config = read("enable_admin_api: True\nlog:\n  level:\n").unwrap().0;
+    assert_eq!((config.enable_admin_api, config.log.level.directives()), (true, "info"));
+}

@@ -118,7 +118,6 @@ macro_rules! parsed {
 
 parsed! {
     f64: "number", "a number";
-    bool: "boolean", "true or false";
     String: "text", "text";
 }
 
@@ -145,6 +144,21 @@ macro_rules! whole {
 }
 
 whole! { u32 u64 usize }
+
+impl Value for bool {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        *self = text.to_ascii_lowercase().parse().map_err(|_| format!("expected true or false, got {text:?}"))?;
+        Ok(())
+    }
+
+    fn show(&self) -> String {
+        self.to_string()
+    }
+
+    fn kind(&self) -> &'static str {
+        "boolean"
+    }
+}
 
 impl Value for SocketAddr {
     fn set(&mut self, text: &str) -> Result<(), String> {
@@ -186,6 +200,8 @@ impl Default for LogLevel {
 
 impl Value for LogLevel {
     fn set(&mut self, text: &str) -> Result<(), String> {
+        // The log library would read an empty filter as "errors only".
+        let text = if text.trim().is_empty() { "info" } else { text };
         let text = if text.eq_ignore_ascii_case("warning") { "warn" } else { text };
         if is_mistyped_level(text) || EnvFilter::try_new(text).is_err() {
             return Err(format!(
