@@ -24,7 +24,7 @@ pub enum Entangled {
     /// The query depends on its time range: `@`, `start()`, `end()`, `range()`, `step()`.
     Range,
     /// Names are dropped from series of several metrics, and collisions are checked across the entire range.
-    MetricNameCount,
+    Names,
     /// The result depends on series order, which depends on the series present in the range.
     Order,
     /// A parameter can vary by step and is validated across all steps.
@@ -61,7 +61,7 @@ impl VectorProperties {
     /// The properties after an operation that drops the metric name.
     fn nameless(self) -> Result<Self, Entangled> {
         if self.names == MetricNameCount::Many {
-            Err(Entangled::MetricNameCount)
+            Err(Entangled::Names)
         } else {
             Ok(Self { names: MetricNameCount::None, ..self })
         }
@@ -231,7 +231,7 @@ impl PropertyInference<'_> {
         };
         let input = self.get(arg);
         match call.function.id {
-            F::Info => Err(Entangled::MetricNameCount),
+            F::Info => Err(Entangled::Names),
             F::Scalar | F::Absent | F::AbsentOverTime => Ok(VectorProperties::PLAIN),
             F::LastOverTime | F::FirstOverTime => Ok(input),
             F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => {
@@ -307,13 +307,13 @@ mod tests {
             ("rate(m[step()])", E::Range),
             ("m offset (range() / 2)", E::Range),
             ("max_over_time(sort(m)[1h:5m])", E::Range),
-            ("rate({job=\"a\"}[5m])", E::MetricNameCount),
-            ("rate({__name__=~\"a|b\"}[5m])", E::MetricNameCount),
-            ("-{job=\"a\"}", E::MetricNameCount),
-            ("-(a or b)", E::MetricNameCount),
-            ("abs(label_replace(m, \"__name__\", \"x\", \"\", \"\"))", E::MetricNameCount),
-            ("abs(sum by (__name__) (m))", E::MetricNameCount),
-            ("info(m)", E::MetricNameCount),
+            ("rate({job=\"a\"}[5m])", E::Names),
+            ("rate({__name__=~\"a|b\"}[5m])", E::Names),
+            ("-{job=\"a\"}", E::Names),
+            ("-(a or b)", E::Names),
+            ("abs(label_replace(m, \"__name__\", \"x\", \"\", \"\"))", E::Names),
+            ("abs(sum by (__name__) (m))", E::Names),
+            ("info(m)", E::Names),
             ("limitk(5, sum by (a) (m))", E::Order),
             ("stddev(a or b)", E::Order),
             ("topk(scalar(n), m)", E::Parameter),

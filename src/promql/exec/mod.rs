@@ -159,7 +159,7 @@ impl Engine {
     /// steps of the range query cannot be evaluated independently.
     pub fn reach(&self, ast: &Ast, grid: StepGrid) -> Result<i64, Entangled> {
         if self.options.delayed_name_removal {
-            return Err(Entangled::MetricNameCount);
+            return Err(Entangled::Names);
         }
         // Planning reports the folding error itself.
         let ast = folded(ast, &grid).map_err(|_| Entangled::Range)?;
