@@ -186,11 +186,12 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                     let key = canonical_name(&key).to_owned();
                     // Mimir has limits that are lists and maps.
                     let text = match self.known.contains(&format!("limits.{key}")) {
-                        true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?.unwrap_or_default(),
-                        false => map.next_value::<IgnoredAny>().map(|_| String::new())?,
+                        true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
+                        false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,
                     };
                     self.check_not_duplicate(tenant.as_ref(), &key, line)?;
-                    self.out.entries.push(RawSetting { tenant, key, text, line });
+                    // As in Mimir, null keeps the default.
+                    self.out.entries.extend(text.map(|text| RawSetting { tenant, key, text, line }));
                 }
             }
         }
