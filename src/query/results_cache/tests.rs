@@ -237,7 +237,7 @@ fn cached_steps_are_charged_to_the_query() {
 
 #[test]
 fn the_cache_stays_within_its_bytes() {
-    let mut bench = Bench::new(8000);
+    let mut bench = Bench::new(8100);
     // 2 series × 51 steps × 16 bytes fit in a quarter of the cache; twice as much does not.
     bench.second_from = 0;
     bench.run(&request(0, 500), settled(100_000));
@@ -249,7 +249,7 @@ fn the_cache_stays_within_its_bytes() {
         request.key.query = query.to_string().into();
         bench.run(&request, settled(100_000));
         let held = bench.cache.cached.lock().bytes();
-        assert!(held <= 8000, "{held}");
+        assert!(held <= 8100, "{held}");
     }
     assert_eq!(bench.run(&request(0, 500), settled(100_000)), [(0, 500)]);
     let text = bench.metrics_text();
