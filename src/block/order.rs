@@ -1,7 +1,8 @@
 //! The sort order of series in a block, chosen so that series queried together are adjacent.
 //!
-//! *Invariants:* a total order in which only equal label sets are equal: metric, cluster, namespace, job, pod, instance,
-//! the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are neighbours.
+//! *Invariants:* a total order in which only equal label sets are equal: metric, cluster, namespace, job, pod,
+//! instance, the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are
+//! neighbours.
 //!
 //! *Not here:* sorting (`ingest::flush::flusher`).
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, which
-//!   must not have jumped recently (`meta::NotedTime`).
+//!   must not have jumped recently (`meta::RecordedTime`).
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
 //! - No block is read or rewritten, so all its samples remain until the newest has expired.
 //!

@@ -1,7 +1,7 @@
 //! The value types of settings, and their syntax in files and flags.
 //!
-//! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes, with
-//! `KiB`, `MiB`, `GiB` as allowed suffixes.
+//! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes,
+//! with `KiB`, `MiB`, `GiB` as allowed suffixes.
 //!
 //! *Not here:* the list of settings (`config::settings`).
 
@@ -221,8 +221,8 @@ impl Value for LogLevel {
     }
 }
 
-/// Whether a filter is a single word that is neither a level nor a module path. The log library would read it as the name of a
-/// module and turn all other logs off.
+/// Whether a filter is a single word that is neither a level nor a module path. The log library would read it as the
+/// name of a module and turn all other logs off.
 fn is_mistyped_level(text: &str) -> bool {
     let is_word = !text.contains([',', '=', '_', ':', '[']);
     is_word && text.trim().parse::<LevelFilter>().is_err() && text != env!("CARGO_PKG_NAME")

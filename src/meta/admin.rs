@@ -50,7 +50,8 @@ pub struct ClusterAdmin<'a> {
 impl ClusterAdmin<'_> {
     /// Moves all replicas off a node, and places no new ones on it.
     pub async fn drain(&self, node: NodeId, fewer_copies: bool) -> Result<(), Error> {
-        // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node stalls.
+        // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node
+        // stalls.
         let accepts_replicas = |other: &Node| other.id != node && other.status == NodeStatus::Active;
         self.check_reachable(&accepts_replicas, "the other nodes must take over its replicas").await?;
         let drain = Command::SetNodeStatus(node, NodeStatus::Draining);
@@ -126,8 +127,8 @@ impl ClusterAdmin<'_> {
         }
     }
 
-    /// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over their
-    /// series. Nodes in `gone` get none of them, even if reachable.
+    /// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over
+    /// their series. Nodes in `gone` get none of them, even if reachable.
     async fn abandon_unreachable_shards(&self, gone: &BTreeSet<NodeId>) -> Result<(), Error> {
         let clock = &self.meta.clock;
         let accepts_replicas =
@@ -184,7 +185,8 @@ impl ClusterAdmin<'_> {
         Ok(())
     }
 
-    /// Shards without a reachable leader, unless already emptied. Includes the alerting group, which is then created anew.
+    /// Shards without a reachable leader, unless already emptied. Includes the alerting group, which is then created
+    /// anew.
     async fn unreachable_shards(&self) -> BTreeSet<GroupId> {
         let state = self.meta.views.current();
         let shards = state.groups.keys().filter(|group| **group != super::META && !state.emptied.contains(group));
@@ -205,8 +207,8 @@ impl ClusterAdmin<'_> {
         self.propose(Command::Reshard { epoch, shards }).await
     }
 
-    /// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts writes
-    /// if a majority of its initial members never starts.
+    /// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
+    /// writes if a majority of its initial members never starts.
     async fn check_reachable(&self, needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
         let state = self.meta.views.current();
         let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;

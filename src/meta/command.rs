@@ -148,7 +148,7 @@ pub struct RestoredTable {
 /// One flush or compaction, committed atomically for any number of tenants.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Commit {
-    /// The committing application: `shard-<epoch>-<n>`, see [`crate::store::layout::app_of`].
+    /// The committing application: `shard-<epoch>-<n>`, see [`crate::store::layout::flush_app_id`].
     pub app: String,
     /// Sequence number within `app`. Numbers ascend and may have gaps; a number that is not above the last one marks a
     /// retry.

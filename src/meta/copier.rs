@@ -192,7 +192,7 @@ impl Copier {
         reached
     }
 
-    /// Writes a checkpoint when the versions copied passed a multiple of [`checkpoint::EVERY`].
+    /// Writes a checkpoint when the versions copied passed a multiple of [`checkpoint::VERSION_INTERVAL`].
     async fn checkpoint_if_due(&self, dir: &TableDir, before: Option<u64>, reached: u64) {
         let at = reached / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
         if at == 0 || before >= Some(at) {

@@ -1,8 +1,8 @@
 //! Protocol levels: which commands, groups and formats every node of a cluster understands.
 //!
-//! A release that adds something other nodes have to understand raises [`CURRENT`] and names the feature here. The feature is
-//! used once [`State::protocol_level`](super::State::protocol_level) has reached its level, that is, once no node of an
-//! earlier release is left.
+//! A release that adds something other nodes have to understand raises [`CURRENT`] and names the feature here. The
+//! feature is used once [`State::protocol_level`](super::State::protocol_level) has reached its level, that is, once no
+//! node of an earlier release is left.
 //!
 //! A node announces its level in its version string, as in `0.1.0+level.1`. Nodes that predate levels store and forward
 //! that string unchanged, so all meta replicas stay identical; they would drop a separate field.

@@ -12,7 +12,8 @@
 //! 2. The write path may filter it ([`Batch::part_of`]) or split it by weight ([`Batch::parts`]).
 //! 3. [`Batch::clear`] prepares it for reuse.
 //!
-//! *Not here:* wire formats (`ingest::decode`), admission (`ingest::limits::admit`), routing (`ingest::forward::distributor`).
+//! *Not here:* wire formats (`ingest::decode`), admission (`ingest::limits::admit`), routing
+//! (`ingest::forward::distributor`).
 
 use std::ops::Range;
 use std::sync::Arc;

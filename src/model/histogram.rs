@@ -35,7 +35,8 @@ impl ResetHint {
     }
 }
 
-/// A run of consecutive buckets: `offset` empty buckets after the previous span (or from index 0), then `length` buckets.
+/// A run of consecutive buckets: `offset` empty buckets after the previous span (or from index 0), then `length`
+/// buckets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Span {
     /// Gap to the previous span; for the first span the index of its first bucket.

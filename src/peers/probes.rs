@@ -2,7 +2,8 @@
 //!
 //! *Invariants:* probe times come from this node's monotonic clock, so a peer's response cannot shift them.
 //!
-//! *Not here:* sending probes (`node::prober`), acting on them (`node::quiesce`, `node::clocks`, `ingest::forward::distributor`).
+//! *Not here:* sending probes (`node::prober`), acting on them (`node::quiesce`, `node::clocks`,
+//! `ingest::forward::distributor`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -253,7 +253,7 @@ impl Group {
         let group = self.id();
         let peers = match transport {
             RemoteTransport::Peers(peers) => peers,
-            RemoteTransport::SimulatedTransport(simulated) => return simulated.read_index(node, group).await,
+            RemoteTransport::Simulated(simulated) => return simulated.read_index(node, group).await,
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let mut client = peers.client(node).map_err(|e| unreachable(&e))?;

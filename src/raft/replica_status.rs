@@ -188,7 +188,7 @@ impl RemoteTransport {
                     let groups = groups.into_iter().map(|group| group.0).collect();
                     peers.replica_statuses(node, groups, STATUS_TIMEOUT).await.map_err(|e| e.to_string())
                 }
-                Self::SimulatedTransport(simulated) => simulated.replica_statuses(node, groups).await,
+                Self::Simulated(simulated) => simulated.replica_statuses(node, groups).await,
             }
         }
     }

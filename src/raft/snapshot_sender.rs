@@ -36,7 +36,7 @@ pub(crate) async fn send_snapshot(
     let head = RaftMessage { group: link.group.0, to: link.to, body, uncompressed_bytes: 0 };
     let reply = match transport {
         RemoteTransport::Peers(peers) => stream(link, node, peers, head, snapshot).await?,
-        RemoteTransport::SimulatedTransport(simulated) => {
+        RemoteTransport::Simulated(simulated) => {
             let mut body = Vec::new();
             let read = snapshot.snapshot.reader().read_to_end(&mut body);
             read.map_err(|e| replace_unreadable(link, &e))?;

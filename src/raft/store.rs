@@ -1,7 +1,7 @@
 //! Adapts one group's log to openraft's storage traits.
 //!
-//! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; a commit index never exceeds the
-//! log it is read with.
+//! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; a commit index never exceeds
+//! the log it is read with.
 
 use std::fmt::Debug;
 use std::io;

@@ -65,7 +65,7 @@ pub trait SimulatedTransport: Send + Sync + 'static {
 #[derive(Clone)]
 pub(crate) enum RemoteTransport {
     Peers(Peers),
-    SimulatedTransport(Arc<dyn SimulatedTransport>),
+    Simulated(Arc<dyn SimulatedTransport>),
 }
 
 /// Routes messages between replicas. Tests can use it to partition replicas in this process.
@@ -101,7 +101,7 @@ impl Router {
 
     /// A router that reaches the replicas of other nodes through `transport`.
     pub fn through(transport: Arc<dyn SimulatedTransport>) -> Self {
-        Self { remote: Some(RemoteTransport::SimulatedTransport(transport)), ..Self::default() }
+        Self { remote: Some(RemoteTransport::Simulated(transport)), ..Self::default() }
     }
 
     /// The transport to other nodes, if there is one.
@@ -157,7 +157,7 @@ impl RemoteTransport {
     fn may_have(&self, node: NodeId) -> bool {
         match self {
             Self::Peers(peers) => peers.me().is_none_or(|me| me.node != node),
-            Self::SimulatedTransport(_) => true,
+            Self::Simulated(_) => true,
         }
     }
 }
@@ -223,7 +223,7 @@ impl Link {
             RemoteTransport::Peers(peers) => {
                 peers.raft(node, message, request_timeout).await.map_err(|e| self.unreachable(&e.to_string()))?
             }
-            RemoteTransport::SimulatedTransport(transport) => {
+            RemoteTransport::Simulated(transport) => {
                 transport.message(node, message).await.map_err(|reason| self.unreachable(&reason))?
             }
         };

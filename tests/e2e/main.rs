@@ -1,4 +1,5 @@
-//! End-to-end tests of the real binary. They share one test program, so that their support code is built and linked once.
+//! End-to-end tests of the real binary. They share one test program, so that their support code is built and linked
+//! once.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 

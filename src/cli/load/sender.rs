@@ -1,7 +1,7 @@
 //! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
-//! *Invariants:* a worker sends the next batch only when the last one was acknowledged or given up, so a series' samples
-//! arrive in order. An acknowledgement is in the ack log before the next request goes out.
+//! *Invariants:* a worker sends the next batch only when the last one was acknowledged or given up, so a series'
+//! samples arrive in order. An acknowledgement is in the ack log before the next request goes out.
 //!
 //! *Not here:* request contents (`workload`, `encode`), counters (`stats`).
 

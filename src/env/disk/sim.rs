@@ -1,7 +1,7 @@
 //! An in-memory disk that can lose unsynced data in a crash.
 //!
 //! *Invariants:* equal seeds and equal operations give equal outcomes. At a crash each unsynced write is lost, kept or
-//! torn at arbitrary bytes, in any order; each unsynced name change is lost or kept. What was synced is never touched.
+//! torn at arbitrary bytes, in any order; each unsynced name change is lost or kept. Synced data never changes.
 //!
 //! *Not here:* the machine's disk (`env::disk`), crash points of the process (`env::crash`).
 

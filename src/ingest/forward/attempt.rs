@@ -3,7 +3,8 @@
 //! *Invariants:* an outcome is the same on both sides of the wire. Retryable failures are distinguished from permanent
 //! ones.
 //!
-//! *Not here:* choosing a node (`ingest::forward::route`), sending (`ingest::forward::distributor`), the row encoding (`ingest::forward::rows`).
+//! *Not here:* choosing a node (`ingest::forward::route`), sending (`ingest::forward::distributor`), the row encoding
+//! (`ingest::forward::rows`).
 
 use crate::error::HasKind;
 use crate::ingest::IngestError;

@@ -14,8 +14,8 @@
 //! - A part is resent in full until an attempt returns an outcome. Only that attempt is counted, and rows stored by
 //!   earlier attempts are not duplicated.
 //!
-//! *Not here:* decoding and limits (`ingest::decode`, `ingest::limits::admit`), appending to a shard (`ingest::shard::ingester`),
-//! choosing a node (`ingest::forward::route`).
+//! *Not here:* decoding and limits (`ingest::decode`, `ingest::limits::admit`), appending to a shard
+//! (`ingest::shard::ingester`), choosing a node (`ingest::forward::route`).
 
 use std::collections::HashSet;
 use std::sync::Arc;

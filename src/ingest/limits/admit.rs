@@ -1,7 +1,7 @@
 //! Validates a decoded request against its tenant's limits before anything is written to the log.
 //!
-//! *Invariants:* after [`limits::admit`], the batch satisfies every limit that can be checked from the request alone. Each
-//! removed row is counted with its reason. A valid request causes no allocation.
+//! *Invariants:* after [`limits::admit`], the batch satisfies every limit that can be checked from the request alone.
+//! Each removed row is counted with its reason. A valid request causes no allocation.
 //!
 //! *Not here:* order, duplicates and lateness (the shard's head decides them identically on all replicas), series
 //! limits (`limits::series_budget`), memory limits during decoding (`decode`).

@@ -11,7 +11,8 @@
 //!   limit therefore never blocks the cluster.
 //! - Existing series need no quota.
 //!
-//! *Not here:* identifying new series (`shard::ingester`), series that are granted but not applied yet (`limits::series_budget`).
+//! *Not here:* identifying new series (`shard::ingester`), series that are granted but not applied yet
+//! (`limits::series_budget`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

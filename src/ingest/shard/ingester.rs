@@ -4,7 +4,8 @@
 //! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
 //! counted as held when they are applied.
 //!
-//! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides (`ingest::shard::machine`).
+//! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
+//! (`ingest::shard::machine`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 //! *Invariants:* a fragment reads exactly one storage request and processes each series independently. Its nodes feed
 //! only its final aggregation.
 //!
-//! *Not here:* assigning fragments to cluster nodes (`query::remote::fragments_client`), their results (`exec::partial`).
+//! *Not here:* assigning fragments to cluster nodes (`query::remote::fragments_client`), their results
+//! (`exec::partial`).
 
 use std::collections::HashSet;
 

@@ -2,7 +2,8 @@
 //!
 //! *Invariants:* decompressed data never exceeds its declared size or the message size limit.
 //!
-//! *Not here:* the encoding of a part (`head`), the client (`query::remote::heads_client`), the server (`query::remote::heads_server`).
+//! *Not here:* the encoding of a part (`head`), the client (`query::remote::heads_client`), the server
+//! (`query::remote::heads_server`).
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -9,8 +9,8 @@
 //! - Each storage partition has its own cells, merged in partition order at the end, so a sum is the same whichever
 //!   cluster node computes which partition.
 //!
-//! *Not here:* the accumulators (`aggregation::cells`), remote partial results (`aggregation::partial`), aggregations that need all series of a
-//! group at once (`aggregation::select_k`).
+//! *Not here:* the accumulators (`aggregation::cells`), remote partial results (`aggregation::partial`), aggregations
+//! that need all series of a group at once (`aggregation::select_k`).
 
 use std::sync::Arc;
 

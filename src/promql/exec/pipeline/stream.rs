@@ -3,7 +3,8 @@
 //! *Invariants:* series are consumed in the order that storage reads most cheaply, each with its rank in label order.
 //! That order, and therefore sums, errors and statistics, does not depend on the number of threads.
 //!
-//! *Not here:* the per-series computation (`exec::work`), operators over several series (`aggregation::aggregate`, `operators::join`, `calls::call`).
+//! *Not here:* the per-series computation (`exec::work`), operators over several series (`aggregation::aggregate`,
+//! `operators::join`, `calls::call`).
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, Hash, Hasher};
