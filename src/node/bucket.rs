@@ -14,12 +14,14 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::task::JoinSet;
 
+use super::PermanentFailure;
 use super::components::Components;
 use super::identity::NodeIdentity;
 use crate::config::{self, Config};
 use crate::env::SystemDisk;
 use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
 use crate::store::catalog::HorizonFile;
+use crate::store::catalog::tables::newest_version;
 use crate::store::{self, Bucket, layout};
 
 /// Timeout for reading the bucket's owner at start-up.
@@ -37,7 +39,7 @@ pub async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::R
             return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
         }
         let (used, ignored) = (&me.bucket, &config.bucket);
-        tracing::warn!(used, ignored, "setting bucket ignored: it is not marked as this cluster's bucket");
+        tracing::warn!(used, ignored, "setting bucket ignored: its value or default is not this cluster's bucket");
     }
     Ok(Bucket::open(&me.bucket).map_err(config_error)?)
 }
@@ -68,14 +70,20 @@ pub async fn resolve_location(
     let used = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
     if used != named && state.nodes.len() > 1 {
         if is_owned_by(&used, &me.cluster).await {
-            tracing::warn!(used, ignored = named, "setting bucket ignored: the other nodes use a different bucket");
-            return Ok((Bucket::open(&used)?, me));
+            bail!(PermanentFailure(format!(
+                "setting bucket: {named} is a copy of {used}, which the cluster uses. Set bucket to {used}; or, to \
+                 move it, stop all nodes, update the copy and remove {} from {used}",
+                layout::OWNER
+            )));
         }
         if state.protocol_level() < protocol::MOVED_BUCKET {
             bail!("cannot move the bucket from {used} to {named}: upgrade all nodes first");
         }
     }
     if used != named {
+        // The replayed log may not have the newest table versions yet.
+        meta.barrier().await.context("check the bucket's new location, which needs a majority of the nodes")?;
+        check_up_to_date(&bucket, &meta.views.current(), &used).await?;
         match meta.propose(Command::MoveBucket(named.clone())).await? {
             MetaReply::Done => {}
             reply => bail!("BUG: meta rejected the bucket's new location: {reply:?}"),
@@ -85,6 +93,21 @@ pub async fn resolve_location(
     me.write(&config.data_dir)?;
     tracing::info!(from = used, to = me.bucket, "the bucket has moved");
     Ok((bucket, me))
+}
+
+/// Rejects an outdated copy of the bucket: new versions would leave a gap in its logs and make the tables unreadable.
+async fn check_up_to_date(copy: &Bucket, state: &meta::State, original: &str) -> anyhow::Result<()> {
+    for (tenant, table) in &state.tables {
+        let Some(expected) = table.copied else { continue };
+        if newest_version(copy, &table.dir(tenant)).await? < Some(expected) {
+            bail!(PermanentFailure(format!(
+                "setting bucket: {} is an outdated copy, without version {expected} of the table of tenant {tenant}. \
+                 Set bucket to {original}, or copy it again. To restore a backup, see docs/backup.md",
+                copy.url()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that the bucket is writable and, if the cluster does not exist yet, that it has no owner.
@@ -103,6 +126,7 @@ pub async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool) -> an
     match owner.filter(|_| !cluster_exists) {
         Some(owner) => bail!(
             "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
+             To add this node to that cluster, set join. \
              If that cluster is gone for good, or this is a copy of its bucket, remove {} from the bucket: \
              the new cluster then takes over the data",
             layout::OWNER
@@ -141,8 +165,8 @@ pub async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> an
         Some(owner) => bail!("bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"),
         None => bail!(
             "{url} on this machine is not the bucket of cluster {cluster}: is it not mounted? All nodes need the same \
-             directory (\"Grow\" in docs/clusters.md). If the directory is correct, write the cluster id \
-             to its file {}",
+             directory (\"Grow\" in docs/clusters.md). If it has moved, set bucket to its new location. If this is \
+             the right directory, write the cluster id to its file {}",
             layout::OWNER
         ),
     }

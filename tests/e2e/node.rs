@@ -255,3 +255,24 @@ async fn a_data_directory_can_be_moved_with_its_bucket_and_the_bucket_out_of_it(
     }
     assert!(!new.join("data/bucket").exists());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_of_the_bucket_is_rejected_if_it_is_outdated_or_the_cluster_uses_the_original() {
+    for (nodes, expected) in [(1, "is an outdated copy"), (2, "which the cluster uses")] {
+        let dir = tempfile::tempdir().unwrap();
+        let (original, copy) = (dir.path().join("bucket"), dir.path().join("copy"));
+        let mut cluster = crate::support::cluster::Cluster::start(dir.path(), nodes, &[("shards", "1")]).await;
+        assert!(std::process::Command::new("cp").arg("-a").args([&original, &copy]).status().unwrap().success());
+        let (api, t, mut ledger) = (cluster.apis().remove(0), now_ms(), Ledger::default());
+        assert!(ledger.write(&api, "kept", 0..5, t).await);
+        assert!(metrolith(&["cluster", "flush", "--url", &api.url]).status.success());
+        cluster.kill9(0);
+        cluster.set(0, "bucket", copy.to_str().unwrap());
+        let message = cluster.setup(0).fails().await;
+        assert!(message.contains(expected), "{message}");
+        cluster.set(0, "bucket", original.to_str().unwrap());
+        cluster.restart(0).await;
+        ledger.check(&api, "kept", t, t).await.unwrap();
+        cluster.stop_all().await;
+    }
+}
