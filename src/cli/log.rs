@@ -53,9 +53,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         ))?;
     }
     if log.damage().is_empty() && checked.iter().all(|outcome| outcome.lost == 0) {
+        let up_to = if log.torn_bytes() > 0 { " up to that write" } else { "" };
         let entries: u64 = checked.iter().map(|outcome| outcome.entries).sum();
         return print(&format!(
-            "the log is intact: {} segments, {} groups, {entries} entries since their snapshots\n",
+            "the log is intact{up_to}: {} segments, {} groups, {entries} entries since their snapshots\n",
             log.segments(),
             checked.len()
         ));
@@ -70,7 +71,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             print(&checked.iter().map(text).collect::<String>())?;
             match log.repair_blocker() {
                 None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
-                Some(hindrance) => bail!("the log is damaged, and {hindrance}"),
+                Some(hindrance) => bail!("the log is damaged; {hindrance}"),
             }
         }
         Command::Repair => {

@@ -121,7 +121,7 @@ impl StoppedLog {
         match self.nodes() {
             1 => None,
             0 => Some(format!("the cluster's metadata in the log is lost. {}", self.bucket_recovery_hint())),
-            nodes => Some(format!("the node is one of {nodes}, and the others have copies: {PEER_RECOVERY_HINT}")),
+            nodes => Some(format!("the other nodes of its cluster of {nodes} have copies: {PEER_RECOVERY_HINT}")),
         }
     }
 
@@ -259,8 +259,8 @@ pub fn explain_corruption(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
 }
 
 /// Recovery instructions for a damaged node in a multi-node cluster.
-const PEER_RECOVERY_HINT: &str = "move its data directory away and start it to restore the data from them \
-                               (see docs/backup.md)";
+const PEER_RECOVERY_HINT: &str =
+    "move its data directory away, and start it with join set to another node (see docs/backup.md)";
 
 impl GroupRecovery {
     fn of(id: GroupId, replayed: &ReplaySummary) -> Self {
