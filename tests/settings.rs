@@ -86,3 +86,13 @@ fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
     let (message, code) = run(dir.path(), &[("METROLITH_PORT", "tcp://10.0.0.1:9009")], &["config", "check", "m.yaml"]);
     assert_eq!((message.as_str(), code), ("", Some(0)));
 }
+
+#[test]
+fn help_does_not_show_the_password_of_the_url_variable() {
+    for command in ["query", "load", "cluster", "rules ls"] {
+        let mut program = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        program.args(command.split(' ')).arg("--help").env("METROLITH_URL", "http://a:s3cret@localhost");
+        let help = String::from_utf8(program.output().unwrap().stdout).unwrap();
+        assert!(help.contains("METROLITH_URL") && !help.contains("s3cret"), "{help}");
+    }
+}

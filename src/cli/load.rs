@@ -50,7 +50,7 @@ The exit code is 1 if any sample was not acknowledged.";
 #[command(after_help = EXAMPLES)]
 pub struct Args {
     /// Comma-separated server URLs; on failure the next one is tried. The path defaults to /api/v1/write
-    #[arg(long, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     pub url: String,
     /// Tenant to write as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]

@@ -49,7 +49,7 @@ pub struct Args {
     expr: String,
     /// Server URL, optionally with a path prefix before /api/v1. To authenticate, use https://user:password@host or set
     /// METROLITH_AUTHORIZATION='Bearer TOKEN'
-    #[arg(long, env = "METROLITH_URL", default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     url: String,
     /// Tenant to query as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]
