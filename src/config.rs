@@ -233,6 +233,13 @@ impl Config {
         }
         self.check_retention()?;
         let bound = |key: &str, what: &str| Err(Error::InvalidSetting { key: key.to_owned(), what: what.to_owned() });
+        let has_port = |peer: &str| peer.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        if let Some(peer) = self.join.split_terminator(',').find(|peer| peer.contains('/') || !has_port(peer.trim())) {
+            return bound("join", &format!("expected a gRPC address such as node-1:9095, got {peer:?}"));
+        }
+        if self.grpc == self.http && self.grpc.port() != 0 {
+            return bound("grpc", "must differ from the address of http");
+        }
         if self.query.max_bytes > self.query.max_total_bytes {
             return bound("query.max_bytes", "one query may not take more than all of them (query.max_total_bytes)");
         }
@@ -289,6 +296,9 @@ impl Config {
             self.bucket = format!("file://{}", self.data_dir.join("bucket").display());
         }
         self.bucket = bucket_url(&self.bucket)?;
+        let peers = self.join.split([',', value::LIST_SEPARATOR]).map(str::trim).filter(|peer| !peer.is_empty());
+        self.join =
+            peers.map(|peer| peer.trim_start_matches("http://").trim_end_matches('/')).collect::<Vec<_>>().join(",");
         if self.node_name.is_empty() {
             let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
             self.node_name = if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() };

@@ -21,7 +21,9 @@ fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option
 }
 
 /// Invalid configuration files, and the errors expected from `config check` and `serve`.
-const FILES: [(&str, &str); 14] = [
+const FILES: [(&str, &str); 16] = [
+    ("join: node-1", "line 1: join: expected a gRPC address such as node-1:9095"),
+    ("grpc: 127.0.0.1:9009", "line 1: grpc: must differ from the address of http"),
     ("shards: 0", "line 1: shards: must be from 1 to 4096, is 0"),
     ("query: {timeout: soon}", "line 1: query.timeout: expected a duration such as 15s or 1h30m, got \"soon\""),
     (
@@ -66,6 +68,7 @@ fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
     let serve = |variables: &[(&str, &str)], flags: &[&str]| run(dir.path(), variables, &[&["serve"], flags].concat());
     for (variables, flags, expected) in [
         (&[][..], &["--shards", "0"][..], "flag --shards: must be from 1 to 4096, is 0"),
+        (&[], &["--enable-admin-api", "--shards", "0"], "flag --shards: must be from 1"),
         (&[], &["--log-level", "loud"], "flag --log-level: expected error, warn"),
         (&[("METROLITH_HTTP", "x")], &[], "environment variable METROLITH_HTTP: expected an address such as"),
         (&[], &["--bucket", "s3:/metrics"], "setting bucket: open bucket \"s3:/metrics\": no scheme"),

@@ -48,7 +48,9 @@ impl clap::Args for Args {
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
             .help("YAML configuration file");
+        let defaults = Config::default().to_flags();
         let flags = docs::flags().into_iter().map(|(key, flag, help)| {
+            let is_switch = defaults.get(&flag).is_some_and(|default| default.parse::<bool>().is_ok());
             let nested = key.contains('.');
             let value = key.rsplit('.').next().unwrap_or(&key).to_uppercase();
             let heading = key.split_once('.').map(|(group, _)| format!("Settings: {group}"));
@@ -60,6 +62,7 @@ impl clap::Args for Args {
             };
             let arg =
                 Arg::new(key).visible_aliases(alias).long(flag).value_name(value).help(help).hide_short_help(nested);
+            let arg = if is_switch { arg.num_args(0..=1).default_missing_value("true") } else { arg };
             if let Some(heading) = heading { arg.help_heading(heading) } else { arg }
         });
         command.arg(file).args(flags).after_help(EXAMPLES)

@@ -281,3 +281,10 @@ fn booleans_ignore_case_and_an_empty_log_level_is_the_default() {
     let config = read("enable_admin_api: True\nlog:\n  level:\n").unwrap().0;
     assert_eq!((config.enable_admin_api, config.log.level.directives()), (true, "info"));
 }
+
+#[test]
+fn join_may_be_a_list_and_have_schemes() {
+    let mut config = read("join: ['http://a:1/', 'b:2']").unwrap().0;
+    config.fill_defaults().unwrap();
+    assert_eq!(config.join, "a:1,b:2");
+}

@@ -205,7 +205,7 @@ fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings that may be lists.
-const LISTS: [&str; 2] = ["rule_files", "query.features"];
+const LISTS: [&str; 3] = ["join", "rule_files", "query.features"];
 
 /// A string or a list of strings, joined for `Value::set`.
 #[derive(Default)]
