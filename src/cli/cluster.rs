@@ -43,8 +43,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 const EXAMPLES: &str = "\
 Examples:
   metrolith cluster status
-  metrolith cluster drain node-4 --wait --url http://node-1:9009   move its replicas to the other nodes
-  metrolith cluster remove node-4                                  remove it once it is drained";
+  # move its replicas to the other nodes
+  metrolith cluster drain node-4 --wait --url http://node-1:9009
+  # remove it once it is drained
+  metrolith cluster remove node-4";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

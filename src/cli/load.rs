@@ -26,7 +26,6 @@ use super::columns::printable;
 use super::server;
 use crate::env::{Clock, SystemClock};
 use crate::ingest::decode::Protocol;
-use crate::model::TenantId;
 use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
 use sender::LoadRun;
@@ -39,7 +38,8 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const EXAMPLES: &str = "\
 Examples:
-  metrolith load --series 10000 --duration 5m            like 20 nodes scraped every 15 s, for five minutes
+  # like 20 nodes scraped every 15 s, for five minutes
+  metrolith load --series 10000 --duration 5m
   metrolith load --series 200000 --scrapes 20 --max-speed  as fast as the server accepts
   metrolith load --protocol 2 --tenant team-a --json
   metrolith load --url http://a:9009,http://b:9009 --ack-log acks && metrolith load --verify acks
@@ -124,23 +124,30 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 /// Verifies the acknowledged samples. Fails if any is missing or wrong.
 async fn check(args: &Args, log: &Path) -> anyhow::Result<()> {
     let url = write_urls(&args.url)?.swap_remove(0);
-    let server = url.origin().ascii_serialization();
+    // The scheme, credentials, host and port.
+    let server = &url[..url::Position::BeforePath];
     let client = server::client(&args.url)?.timeout(VERIFY_TIMEOUT).build().context("building the HTTP client")?;
-    let report = verify::verify(&client, &server, args.tenant.as_deref(), log).await?;
+    let report = verify::verify(&client, server, args.tenant.as_deref(), log).await?;
     if report.missing + report.wrong > 0 {
-        bail!("{report}");
+        bail!("{report} (checked {}; --tenant must be that of the load)", tenant_name(args));
     }
     writeln!(std::io::stdout(), "{report}")?;
     Ok(())
+}
+
+fn tenant_name(args: &Args) -> String {
+    match &args.tenant {
+        Some(tenant) => format!("tenant {}", printable(tenant)),
+        None => "tenant anonymous, or the only tenant of the credentials".to_owned(),
+    }
 }
 
 /// Generates load until completion or Ctrl-C, and returns the report.
 pub async fn drive(args: Args) -> anyhow::Result<LoadReport> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
-    let tenant = args.tenant.clone().unwrap_or_else(|| TenantId::anonymous().to_string());
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();
-    eprintln!("writing {} series to tenant {} at {}", run.series, printable(&tenant), servers.join(", "));
+    eprintln!("writing {} series to {} at {}", run.series, tenant_name(&args), servers.join(", "));
     let began = clock.monotonic();
     let workers: Vec<_> = (0..run.workers).map(|w| tokio::spawn(Arc::clone(&run).work(w))).collect();
     let show = tokio::spawn(progress(Arc::clone(&run)));

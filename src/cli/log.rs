@@ -16,7 +16,8 @@ use crate::node::repair::{GroupRecovery, StoppedLog};
 const EXAMPLES: &str = "\
 Examples:
   metrolith log check --data-dir /var/lib/metrolith
-  metrolith log repair --data-dir /var/lib/metrolith    single-node clusters only; elsewhere other nodes have copies
+  # single-node clusters only; elsewhere other nodes have copies
+  metrolith log repair --data-dir /var/lib/metrolith
 
 Stop the node first.";
 

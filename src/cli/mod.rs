@@ -33,8 +33,10 @@ const ABOUT: &str = "A clustered long-term store for Prometheus metrics: one bin
 
 const EXAMPLES: &str = "\
 Examples:
-  metrolith serve                                       a node with everything in ./data, on http://127.0.0.1:9009
-  metrolith query 'up'                                  query it
+  # a node with everything in ./data, on http://127.0.0.1:9009
+  metrolith serve
+  # query it
+  metrolith query 'up'
   metrolith query --start -1h --format plot 'rate(metrolith_written_samples_total[5m])'
 
 Point a Prometheus at it:
@@ -76,7 +78,9 @@ enum Command {
 
 /// Parses the command line and runs the subcommand.
 pub fn run() -> ExitCode {
-    let outcome = match Cli::parse().command {
+    let command = Cli::parse().command;
+    let is_client = matches!(command, Command::Query(_) | Command::Load(_) | Command::Cluster(_));
+    let outcome = match command {
         Command::Serve(args) => serve::run(args),
         Command::Query(args) => query::run(args),
         Command::Load(args) => load::run(args),
@@ -93,6 +97,9 @@ pub fn run() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {}", columns::printable(&server::without_passwords(&chain(&error))));
+            if let Some(hint) = server::hint(&chain(&error)).filter(|_| is_client) {
+                eprintln!("hint: {hint}");
+            }
             // These errors would recur, so exit with the code that service managers do not restart on.
             let is_final = error.is::<crate::config::Error>() || error.is::<crate::node::PermanentFailure>();
             ExitCode::from(if is_final { 2 } else { 1 })

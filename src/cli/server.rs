@@ -68,6 +68,18 @@ pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     Ok(if urls.split(',').all(is_loopback) { builder.no_proxy() } else { builder })
 }
 
+/// Advice for common failures of a request. The HTTP client exposes most of their causes only as text.
+pub fn hint(error: &str) -> Option<&'static str> {
+    let hints = [
+        ("tcp connect error", "check that the server is running at this address"),
+        ("invalid HTTP version", "--url needs the node's HTTP port (9009), not its gRPC port"),
+        ("CaUsedAsEndEntity", "create the server's certificate with basicConstraints=CA:FALSE"),
+        ("UnknownIssuer", "set SSL_CERT_FILE to the certificate of the server's CA"),
+        ("401 Unauthorized", "put user:password@ into --url, or set METROLITH_AUTHORIZATION='Bearer TOKEN'"),
+    ];
+    hints.into_iter().find(|(cause, _)| error.contains(cause)).map(|(_, hint)| hint)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

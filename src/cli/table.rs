@@ -23,8 +23,10 @@ use crate::store::{self, Bucket, Tables};
 
 const LS_EXAMPLES: &str = "\
 Examples:
-  metrolith table ls                                    the tables below ./data/bucket
-  metrolith table ls --tenant anonymous                 the blocks of one of them
+  # the tables below ./data/bucket
+  metrolith table ls
+  # the blocks of one of them
+  metrolith table ls --tenant anonymous
   metrolith table ls --bucket s3://metrics/prod --format json";
 
 const INSPECT_EXAMPLES: &str = "\
@@ -36,7 +38,8 @@ To list block names: metrolith table ls --tenant TENANT.";
 
 const REPAIR_EXAMPLES: &str = "\
 Examples:
-  metrolith table repair --bucket s3://metrics/prod                        show what other tools wrote, change nothing
+  # show what other tools wrote, change nothing
+  metrolith table repair --bucket s3://metrics/prod
   metrolith table repair --bucket s3://metrics/prod --tenant team-1 --yes
 
 Only Metrolith may write to its tables. A tool that ignores this restriction in the table protocol (see
@@ -97,7 +100,7 @@ struct InspectArgs {
 /// The bucket and the output format.
 #[derive(Debug, clap::Args)]
 struct BucketArgs {
-    /// Bucket: a directory, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
+    /// Bucket: ./DIR, /DIR, s3://BUCKET/PREFIX, gs://… or az://…; credentials from the usual environment variables
     #[arg(long, value_name = "URL", default_value = "file://./data/bucket")]
     bucket: String,
     /// Output format

@@ -14,7 +14,7 @@ const HEAD: &str = "\
 
 `metrolith serve --config FILE` reads a YAML file. Every key is also an environment variable and a flag: for example,
 `query.max_samples` is `METROLITH_QUERY_MAX_SAMPLES` and `--query-max-samples`. Flags override variables, which override
-the file. An unknown key is rejected, with the closest known key as a suggestion; unknown variables are ignored.
+the file. An unknown key outside `overrides` is rejected, with the closest known key as a suggestion; unknown variables are ignored.
 `metrolith config check FILE` loads a file as `serve` would and reports errors with their location. Both commands exit
 with code 2 on invalid settings.
 

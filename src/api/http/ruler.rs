@@ -197,8 +197,7 @@ pub async fn clear(
 pub async fn reload(State(app): State<App>) -> Response {
     match app.rules.files.reload(&app.ingest.config, &app.rules.tools.client).await {
         Ok(()) => {
-            "Limits, overrides, log level, slow-query threshold and rule files are read. Other settings change with a restart.\n"
-                .into_response()
+            "Reloaded. The log lists the changes, warnings, and the settings that need a restart.\n".into_response()
         }
         Err(e) => {
             let status = if e.kind == Kind::Invalid {

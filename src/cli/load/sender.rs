@@ -121,7 +121,7 @@ impl LoadRun {
                     return Ok(());
                 }
                 SendOutcome::Refused(reason) => {
-                    self.stats.lost(samples, &reason);
+                    self.stats.rejected(samples, &reason);
                     return Ok(());
                 }
                 SendOutcome::Retry(reason, retry_after) => (reason, retry_after),

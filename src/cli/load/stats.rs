@@ -89,6 +89,12 @@ impl LoadStats {
         self.error(reason);
     }
 
+    /// Counts a request that the server rejected as a whole.
+    pub fn rejected(&self, samples: u64, reason: &str) {
+        self.rejected.fetch_add(samples, Ordering::Relaxed);
+        self.error(reason);
+    }
+
     /// Records a failed request that will be retried.
     pub fn retried(&self, reason: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);

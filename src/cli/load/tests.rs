@@ -131,13 +131,13 @@ async fn every_acknowledged_sample_is_in_the_log_and_on_the_server() {
 }
 
 #[tokio::test]
-async fn refused_samples_are_reported_as_lost() {
+async fn refused_samples_are_reported_as_rejected() {
     let (_, report) = run_against(
         MockReceiver { refuse_all: true, ..MockReceiver::default() },
         &["--series", "10", "--scrapes", "2"],
     )
     .await;
-    assert_eq!((report.samples_acked, report.samples_lost, report.retries), (0, 20, 0));
+    assert_eq!((report.samples_acked, report.samples_rejected, report.samples_lost, report.retries), (0, 20, 0, 0));
     assert_eq!(report.first_error.as_deref(), Some("400 Bad Request: no such luck"));
 }
 
