@@ -30,6 +30,7 @@ mod reconciler;
 pub(crate) mod repair;
 mod replacement;
 mod replicas;
+mod roles;
 mod rules;
 mod startup;
 
@@ -44,14 +45,13 @@ use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 
 use crate::alerting::notify::Notifier;
-use crate::api::grpc;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::config::{self, Config, LiveConfig};
 use crate::env::{Clock, ClusterClock, SystemClock};
-use crate::ingest::{Ingest, Shards};
+use crate::ingest::Ingest;
 use crate::peers::Peers;
 use crate::peers::tls::Tls;
-use crate::query::{HeadServer, Queries};
+use crate::query::Queries;
 use crate::raft::{Group, Host};
 use crate::store::cache::CachedStore;
 use crate::telemetry;
@@ -132,32 +132,6 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
     Ok((front, stop, tokio::spawn(server), bound))
 }
 
-/// Builds the write path and starts its background tasks.
-fn start_ingest(components: &Components, shards: Shards, background: &mut JoinSet<()>) -> Arc<Ingest> {
-    let ingest = Arc::new(components.ingest(shards));
-    background.spawn(Arc::clone(&ingest.flusher).run(components.config.flush.check_interval));
-    background.spawn(background::monitor_heads(Arc::clone(&ingest)));
-    let (me, views, peers) = (components.me.node(), components.meta.views.clone(), components.meta.peers.clone());
-    background.spawn(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
-    background.spawn(background::count_active(Arc::clone(&ingest)));
-    ingest
-}
-
-/// Connects the roles to each other and to the gRPC service.
-fn connect_roles(
-    components: &Components,
-    ingest: &Arc<Ingest>,
-    queries: &Arc<Queries>,
-    heads: HeadServer,
-) -> anyhow::Result<()> {
-    let is_new = ingest.stored.set(Arc::new(components.stored(queries, &heads))).is_ok();
-    let roles = grpc::Roles { ingest: Arc::clone(ingest), heads, queries: Arc::clone(queries) };
-    match is_new && components.roles.set(roles).is_ok() {
-        true => Ok(()),
-        false => Err(anyhow!("BUG: the roles of a node are built twice")),
-    }
-}
-
 /// A running node.
 pub struct Node {
     host: Host,
@@ -196,11 +170,9 @@ impl Node {
         let shards = components.start_shards(&mut background).await?;
         components.persist_horizons(&mut background);
         background.spawn(components.copier().run());
-        let ingest = start_ingest(&components, shards.clone(), &mut background);
         let cache = components.cache().await?;
-        let heads = components.heads(shards.clone());
-        let queries = Arc::new(components.queries(shards.clone(), heads.clone(), Arc::new(cache.clone())));
-        connect_roles(&components, &ingest, &queries, heads)?;
+        let (ingest, queries) = components.start_roles(&shards, Arc::new(cache.clone()), &mut background)?;
+        components.monitor_ingest(&ingest, &mut background);
         components.host.set_accepts_leadership(true);
         background.spawn(components.sweeper().run());
         let compactor = Arc::new(components.compactor());

@@ -225,13 +225,7 @@ impl World {
         let mut copier = parts.copier();
         copier.backoff = COPIER_BACKOFF;
         tasks.spawn(copier.run());
-        let ingest = Arc::new(parts.ingest(shards.clone()));
-        tasks.spawn(ingest.flusher.clone().run(parts.config.flush.check_interval));
-        let heads = parts.heads(shards.clone());
-        let queries = Arc::new(parts.queries(shards.clone(), heads.clone(), bucket.store().clone()));
-        // These cells are set only here, so `set` cannot fail.
-        let _ = ingest.stored.set(Arc::new(parts.stored(&queries, &heads)));
-        let _ = parts.roles.set(grpc::Roles { ingest: ingest.clone(), heads, queries: queries.clone() });
+        let (ingest, queries) = parts.start_roles(&shards, bucket.store().clone(), &mut tasks)?;
         let with = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &parts, with, &mut tasks)).transpose()?;
         host.set_accepts_leadership(true);
@@ -242,17 +236,8 @@ impl World {
         if self.planted(Planted::DuplicateFlush) {
             tasks.spawn(flush_again(ingest.flusher.clone()));
         }
-        Ok(SimProcess {
-            alive,
-            host,
-            meta,
-            shards,
-            ingest,
-            queries,
-            rules,
-            quiesced,
-            tasks: Arc::new(Mutex::new(tasks)),
-        })
+        let tasks = Arc::new(Mutex::new(tasks));
+        Ok(SimProcess { alive, host, meta, shards, ingest, queries, rules, quiesced, tasks })
     }
 
     /// Kills a node's process, with a power loss if `power` is set, and restarts it after `down`.
