@@ -20,15 +20,15 @@
 //!
 //! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
-pub mod alerting;
-pub mod container;
+pub(crate) mod alerting;
+pub(crate) mod container;
 pub mod docs;
-pub mod environment;
-pub mod features;
-pub mod live;
-pub mod section;
-pub mod settings;
-pub mod value;
+pub(crate) mod environment;
+pub(crate) mod features;
+pub(crate) mod live;
+pub(crate) mod section;
+pub(crate) mod settings;
+pub(crate) mod value;
 mod yaml;
 
 use std::collections::BTreeMap;

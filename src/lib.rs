@@ -23,7 +23,7 @@ pub mod chunk;
 
 pub mod promql;
 
-pub mod rules;
+pub(crate) mod rules;
 
 // Node-local state. These modules never import each other.
 pub mod raft;
@@ -40,11 +40,11 @@ pub mod meta;
 // Roles.
 pub mod ingest;
 
-pub mod compact;
+pub(crate) mod compact;
 
 pub mod query;
 
-pub mod alerting;
+pub(crate) mod alerting;
 
 // Entry points.
 pub mod api;

@@ -15,7 +15,7 @@
 //!
 //! *Not here:* the HTTP route (`api`), the metrics of each module (its `Metrics`).
 
-pub mod exposition;
+pub(crate) mod exposition;
 mod logfmt;
 mod process;
 

@@ -5,21 +5,21 @@
 use std::path::{Path, PathBuf};
 
 #[path = "../fuzz/checks/block.rs"]
-mod block_checks;
+pub mod block_checks;
 #[path = "../fuzz/checks/entry.rs"]
-mod entry_checks;
+pub mod entry_checks;
 #[path = "../fuzz/checks/head.rs"]
-mod head_checks;
+pub mod head_checks;
 #[path = "../fuzz/checks/log.rs"]
-mod log_checks;
+pub mod log_checks;
 #[path = "../fuzz/checks/peer.rs"]
-mod peer_checks;
+pub mod peer_checks;
 #[path = "../fuzz/checks/promql.rs"]
-mod promql_checks;
+pub mod promql_checks;
 #[path = "../fuzz/checks/remote_write.rs"]
-mod remote_write_checks;
+pub mod remote_write_checks;
 #[path = "../fuzz/seeds.rs"]
-mod seeds;
+pub mod seeds;
 
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus")

@@ -94,7 +94,7 @@ const COMMANDS: [(u8, ApplyCommand); 12] = [
 ];
 
 /// Whether this release can apply an entry.
-pub fn is_known(entry: &[u8]) -> bool {
+pub(crate) fn is_known(entry: &[u8]) -> bool {
     matches!(entry, [VERSION, kind, ..] if COMMANDS.iter().any(|(known, _)| known == kind))
 }
 
@@ -129,7 +129,7 @@ pub(super) fn reply<A: CommandReply>(outcome: Result<A, CommandRejection>) -> Ve
 
 /// Replaces the groups of all rule files.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SetFiles {
+pub(crate) struct SetFiles {
     /// The node that read the files.
     pub node: NodeId,
     /// Hash of the groups in the files.
@@ -166,7 +166,7 @@ impl SetFiles {
 
 /// Adds a group of the configuration API, or replaces it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SetGroup {
+pub(crate) struct SetGroup {
     pub key: GroupKey,
     pub definition: Definition,
 }
@@ -192,7 +192,7 @@ impl SetGroup {
 /// Like [`SetGroup`], but new alerting rules inherit the alerts of identical rules in the tenant's other groups. Tools
 /// rename a group by creating it under the new name before deleting the old one.
 #[derive(Debug, Clone, PartialEq)]
-pub struct AdoptGroup(pub SetGroup);
+pub(crate) struct AdoptGroup(pub SetGroup);
 
 impl Command for AdoptGroup {
     type CommandReply = ();
@@ -215,7 +215,7 @@ impl AdoptGroup {
 
 /// Deletes configuration API groups: one group, a whole namespace, or all groups of a tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeleteGroups {
+pub(crate) struct DeleteGroups {
     pub tenant: TenantId,
     /// Restricts the deletion to this namespace.
     pub namespace: Option<String>,
@@ -255,7 +255,7 @@ impl DeleteGroups {
 
 /// Records a pulse, which shows that a node is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecordPulse {
+pub(crate) struct RecordPulse {
     pub node: NodeId,
     /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
@@ -289,7 +289,7 @@ impl RecordPulse {
 
 /// Removes a node from the possible owners, unless it has sent another pulse since `last_pulse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EvictNode {
+pub(crate) struct EvictNode {
     pub node: NodeId,
     /// Log index of the node's last pulse.
     pub last_pulse: u64,
@@ -317,7 +317,7 @@ impl EvictNode {
 
 /// The group state that a decision was computed from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecisionBase {
+pub(crate) struct DecisionBase {
     pub key: GroupKey,
     /// Version of the group's definition.
     pub version: u64,
@@ -341,7 +341,7 @@ impl DecisionBase {
 
 /// The results of a step.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decide {
+pub(crate) struct Decide {
     pub(super) base: DecisionBase,
     pub(super) at: StepPosition,
     /// The new states of the step's rules, delta-encoded against the base state.
@@ -350,7 +350,7 @@ pub struct Decide {
 
 impl Decide {
     /// Encodes the results of a step. `base` must identify `group`.
-    pub fn new(base: DecisionBase, group: &RuleGroup, at: StepPosition, rules: &[RuleState]) -> Self {
+    pub(crate) fn new(base: DecisionBase, group: &RuleGroup, at: StepPosition, rules: &[RuleState]) -> Self {
         let mut out = Vec::new();
         let before = &group.rules[group.definition.step(at.step)];
         before.iter().zip(rules).for_each(|(before, rule)| put_rule(&mut out, before, rule));
@@ -358,7 +358,7 @@ impl Decide {
     }
 
     /// Encoded size of the results.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.rules.len()
     }
 
@@ -399,7 +399,7 @@ impl Command for Decide {
 
 /// Skips slots of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SkipSlots {
+pub(crate) struct SkipSlots {
     pub base: DecisionBase,
     /// The last slot to skip.
     pub to: i64,
@@ -425,7 +425,7 @@ impl SkipSlots {
 
 /// Records a notification attempt in a group's event log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RecordDelivery {
+pub(crate) struct RecordDelivery {
     pub key: GroupKey,
     pub delivery: Delivery,
 }

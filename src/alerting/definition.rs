@@ -219,7 +219,7 @@ fn read_rule(r: &mut ByteReader<'_>) -> Result<Rule, Malformed> {
 }
 
 /// Merges the labels of a rule over those of its group.
-pub fn labels_of(group: &Group, rule: &Rule) -> BTreeMap<String, String> {
+pub(crate) fn labels_of(group: &Group, rule: &Rule) -> BTreeMap<String, String> {
     let mut labels = group.labels.clone();
     labels.extend(rule.labels.clone());
     labels

@@ -24,14 +24,14 @@ use crate::meta::protocol;
 use crate::model::TenantId;
 
 /// Another replica can take over once the elected one has not been seen for this long.
-pub const FAILOVER_MS: i64 = 30_000;
+pub(crate) const FAILOVER_MS: i64 = 30_000;
 /// How often the elected replica's last-seen time is updated.
 const REFRESH_INTERVAL_MS: i64 = 10_000;
 /// An HA cluster that has been idle for this long is removed when its tenant adds a new cluster.
 const CLUSTER_EXPIRY_MS: i64 = 24 * 3_600_000;
 
 /// The tenant and name of an HA cluster.
-pub type HaClusterKey = (TenantId, String);
+pub(crate) type HaClusterKey = (TenantId, String);
 
 /// The replica whose samples are accepted for an HA cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct ElectedReplica {
 
 /// Records that a replica sent samples. The reply is 1 if the replica is elected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ObserveReplica {
+pub(crate) struct ObserveReplica {
     pub replica: HaReplica,
     /// When the samples arrived, in cluster time.
     pub seen_ms: i64,
@@ -123,7 +123,7 @@ pub(super) struct HaReplicaLabels {
 }
 
 /// The HA tracker. Decides from the local state where possible, and proposes to the alerting group otherwise.
-pub struct ReplicaElections {
+pub(crate) struct ReplicaElections {
     client: Client,
     metrics: Metrics,
     /// The replica currently exported in the metrics, per cluster.
@@ -133,7 +133,7 @@ pub struct ReplicaElections {
 }
 
 impl ReplicaElections {
-    pub fn new(client: Client, metrics: Metrics) -> Self {
+    pub(crate) fn new(client: Client, metrics: Metrics) -> Self {
         Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default() }
     }
 

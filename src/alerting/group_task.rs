@@ -59,7 +59,7 @@ const LAG_WARNING_MS: i64 = 60_000;
 const MAX_RESULT_BYTES: [usize; 2] = [32 << 20, 512 << 20];
 
 /// Larger results are split into parts of this size.
-pub const PART_BYTES: usize = 1 << 20;
+pub(crate) const PART_BYTES: usize = 1 << 20;
 
 /// The dependencies shared by all rule group tasks.
 pub struct RulerContext {
@@ -78,10 +78,10 @@ pub struct RulerContext {
 }
 
 /// A function that evaluates a group until it is deleted.
-pub type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'static, ()>;
+pub(crate) type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'static, ()>;
 
 /// Evaluates a group until it is deleted. The future can be dropped at any point.
-pub fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
+pub(crate) fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = context.load_group(&key).await {
             if let Some(last) = group.position {

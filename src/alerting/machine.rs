@@ -34,7 +34,7 @@ const VERSION_WITH_PARTS: u8 = 2;
 const VERSION_WITH_ELECTIONS: u8 = 3;
 
 /// Called with the state after each entry.
-pub type Observer = Box<dyn Fn(&State) + Send + Sync>;
+pub(crate) type Observer = Box<dyn Fn(&State) + Send + Sync>;
 
 /// The state of this node's replica; clones share it.
 #[derive(Clone)]
@@ -92,11 +92,11 @@ impl AlertingStateHandle {
 }
 
 /// The replicated state behind [`StateMachine`].
-pub struct Machine(AlertingStateHandle);
+pub(crate) struct Machine(AlertingStateHandle);
 
 impl Machine {
     /// An empty state, published as `shared`.
-    pub fn new(shared: AlertingStateHandle) -> Self {
+    pub(crate) fn new(shared: AlertingStateHandle) -> Self {
         shared.clear();
         Self(shared)
     }
@@ -129,7 +129,7 @@ impl StateMachine for Machine {
 }
 
 /// Encodes a snapshot one group at a time, because the whole state may be large.
-pub fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
+pub(crate) fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
     let groups = state.groups.iter().map(|(key, group)| encode_group(key, group));
     let version = version_of(state);
     let count = (version >= VERSION_WITH_PARTS).then(|| {

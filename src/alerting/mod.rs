@@ -19,33 +19,32 @@
 //!
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
-pub mod backfill;
-pub mod client;
-pub mod codec;
-pub mod command;
-pub mod definition;
-pub mod delta;
-pub mod elections;
-pub mod evaluation;
-pub mod group_task;
-pub mod log;
-pub mod machine;
-pub mod metrics;
-pub mod notify;
-pub mod owners;
-pub mod parts;
-pub mod relabel;
-pub mod rule_files;
-pub mod ruler;
-pub mod state;
-pub mod template_cache;
+pub(crate) mod backfill;
+pub(crate) mod client;
+pub(crate) mod codec;
+pub(crate) mod command;
+pub(crate) mod definition;
+pub(crate) mod delta;
+pub(crate) mod elections;
+pub(crate) mod evaluation;
+pub(crate) mod group_task;
+pub(crate) mod log;
+pub(crate) mod machine;
+pub(crate) mod metrics;
+pub(crate) mod notify;
+pub(crate) mod owners;
+pub(crate) mod parts;
+pub(crate) mod relabel;
+pub(crate) mod rule_files;
+pub(crate) mod ruler;
+pub(crate) mod state;
+pub(crate) mod template_cache;
 #[cfg(test)]
 mod tests;
-pub mod writer;
+pub(crate) mod writer;
 
-pub use client::Client;
-pub use definition::{Definition, GroupKey, Origin};
-pub use machine::{AlertingStateHandle, Machine};
-pub use metrics::Metrics;
-pub use ruler::Ruler;
-pub use state::State;
+pub(crate) use client::Client;
+pub(crate) use definition::{Definition, GroupKey, Origin};
+pub(crate) use machine::{AlertingStateHandle, Machine};
+pub(crate) use metrics::Metrics;
+pub(crate) use ruler::Ruler;

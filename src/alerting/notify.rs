@@ -16,7 +16,7 @@
 //! *Not here:* alert state (`state`), addresses and requests (`notify::target`).
 
 mod dns;
-pub mod http;
+pub(crate) mod http;
 mod reports;
 mod target;
 
@@ -380,7 +380,7 @@ fn is_due(alert: &Alert, last: Option<i64>, slot: i64) -> bool {
 }
 
 /// RFC 3339 with milliseconds.
-pub fn format_timestamp(ms: i64) -> String {
+pub(crate) fn format_timestamp(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.3}"))
 }
 

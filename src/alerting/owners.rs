@@ -16,10 +16,10 @@ use crate::model::NodeId;
 
 /// The nodes eligible to own groups.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Owners(Vec<NodeId>);
+pub(crate) struct Owners(Vec<NodeId>);
 
 impl Owners {
-    pub fn of(state: &State) -> Self {
+    pub(crate) fn of(state: &State) -> Self {
         let now = state.now_ms().unwrap_or(0);
         let checks_clocks = state.nodes.len() >= 3;
         let is_in_sync = |wall_ms: i64| !checks_clocks || (wall_ms - now).abs() <= CLOCK_TOLERANCE_MS;
@@ -27,7 +27,7 @@ impl Owners {
     }
 
     /// The owner of a group, or `None` if no node is alive.
-    pub fn owner_of(&self, key: &GroupKey) -> Option<NodeId> {
+    pub(crate) fn owner_of(&self, key: &GroupKey) -> Option<NodeId> {
         let mut name = Vec::new();
         key.put(&mut name);
         let hash = xxh3_64(&name);
@@ -46,7 +46,7 @@ type DefinitionsVersion = (usize, Option<u64>);
 
 /// The groups that this node owns, with the inputs they were computed from.
 #[derive(Default)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     owners: Owners,
     definitions: DefinitionsVersion,
     pub owned_groups: BTreeSet<GroupKey>,
@@ -54,7 +54,7 @@ pub struct Assignment {
 
 /// The changes found by [`Assignment::update`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AssignmentChanges {
+pub(crate) struct AssignmentChanges {
     /// Groups were defined, changed or removed.
     pub groups: bool,
     /// Ownership may have changed.
@@ -63,7 +63,7 @@ pub struct AssignmentChanges {
 
 impl Assignment {
     /// Recomputes the assignment if its inputs changed. They rarely do, although the state changes many times a second.
-    pub fn update(&mut self, state: &State, me: NodeId) -> AssignmentChanges {
+    pub(crate) fn update(&mut self, state: &State, me: NodeId) -> AssignmentChanges {
         let (owners, newest) = (Owners::of(state), state.groups.values().map(|group| group.version).max());
         let definitions = (state.groups.len(), newest);
         let groups = definitions != self.definitions;

@@ -47,7 +47,7 @@ fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
 
 /// A part of the results of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecisionPart {
+pub(crate) struct DecisionPart {
     key: GroupKey,
     token: u64,
     number: u64,
@@ -91,7 +91,7 @@ impl DecisionPart {
 
 /// Like [`Decide`], for results that were sent in parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DecideParts {
+pub(crate) struct DecideParts {
     base: DecisionBase,
     at: StepPosition,
     token: u64,
@@ -128,7 +128,7 @@ impl DecideParts {
 
 impl Decide {
     /// Splits the results into parts of at most `bytes`, and returns them with the command that commits them.
-    pub fn split(&self, token: u64, bytes: usize) -> (impl Iterator<Item = DecisionPart>, DecideParts) {
+    pub(crate) fn split(&self, token: u64, bytes: usize) -> (impl Iterator<Item = DecisionPart>, DecideParts) {
         let (base, rules) = (&self.base, &self.rules);
         let decide = DecideParts { base: base.clone(), at: self.at, token, count: rules.chunks(bytes).len() as u64 };
         let part = move |(number, bytes)| DecisionPart {

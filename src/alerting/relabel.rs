@@ -12,10 +12,10 @@ use crate::config::alerting::{Relabel, RelabelAction};
 use crate::model::regexp::{Pattern, Replacer, Template};
 
 /// A mutable label set.
-pub type LabelMap = BTreeMap<String, String>;
+pub(crate) type LabelMap = BTreeMap<String, String>;
 
 /// A compiled relabelling rule.
-pub struct RelabelRule {
+pub(crate) struct RelabelRule {
     config: Relabel,
     pattern: Pattern,
     replacer: Replacer,
@@ -25,7 +25,7 @@ pub struct RelabelRule {
 
 impl RelabelRule {
     /// Compiles the rules. Cannot fail for a validated configuration.
-    pub fn compile_all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
+    pub(crate) fn compile_all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
         configs.iter().map(Self::new).collect()
     }
 
@@ -89,7 +89,7 @@ fn set(labels: &mut LabelMap, name: String, value: String) {
 }
 
 /// Applies the rules in order. Returns `None` if the label set is dropped.
-pub fn relabel(rules: &[RelabelRule], mut labels: LabelMap) -> Option<LabelMap> {
+pub(crate) fn relabel(rules: &[RelabelRule], mut labels: LabelMap) -> Option<LabelMap> {
     rules.iter().all(|rule| rule.apply(&mut labels)).then_some(labels)
 }
 

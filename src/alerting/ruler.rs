@@ -33,7 +33,7 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Ruler {
+pub(crate) struct Ruler {
     pub me: NodeId,
     pub context: Arc<RulerContext>,
     pub shards: Shards,
@@ -59,7 +59,7 @@ struct RulerState {
 
 impl Ruler {
     /// Runs until dropped, which is safe at any point.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut ruler_state = RulerState::default();
         loop {
             tokio::time::sleep(self.until_next_tick()).await;

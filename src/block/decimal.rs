@@ -21,7 +21,7 @@ const POW10: [f64; MAX_SCALE + 1] =
 
 /// Parameters that convert stored integers to values: `integer × mul ÷ 10^scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Decimal {
+pub(crate) struct Decimal {
     /// Power of ten, 0..=18.
     pub scale: u8,
     /// The common divisor that was factored out, at least 1.
@@ -30,20 +30,20 @@ pub struct Decimal {
 
 impl Decimal {
     /// Validates stored parameters; returns `None` if they are out of range.
-    pub fn from_stored(scale: i64, mul: i64) -> Option<Self> {
+    pub(crate) fn from_stored(scale: i64, mul: i64) -> Option<Self> {
         let scale = u8::try_from(scale).ok().filter(|s| usize::from(*s) <= MAX_SCALE)?;
         (mul >= 1).then_some(Self { scale, mul })
     }
 
     /// The value of a stored integer.
     #[inline]
-    pub fn value(self, integer: i64) -> f64 {
+    pub(crate) fn value(self, integer: i64) -> f64 {
         integer.wrapping_mul(self.mul) as f64 / POW10[usize::from(self.scale)]
     }
 }
 
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
-pub fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
+pub(crate) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     let from = out.len();
     let scale = if try_integers(values, out) { Some(0) } else { try_scaled(values, out, from) };
     let Some(scale) = scale else {

@@ -16,7 +16,7 @@
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
-pub mod decimal;
+pub(crate) mod decimal;
 pub mod order;
 pub mod schema;
 

@@ -109,24 +109,6 @@ pub fn check_promoted(names: &[Arc<str>]) -> Result<(), String> {
     Ok(())
 }
 
-/// The value of the partition column `date`: the UTC date of `ms` as `YYYY-MM-DD`.
-pub fn partition_date(ms: i64) -> String {
-    let (y, m, d) = civil(ms.div_euclid(86_400_000));
-    format!("{y:04}-{m:02}-{d:02}")
-}
-
-/// Year, month and day of a day counted from 1970-01-01 (Hinnant, "chrono-compatible low-level date algorithms").
-fn civil(days: i64) -> (i64, i64, i64) {
-    let z = days + 719_468;
-    let era = z.div_euclid(146_097);
-    let day_of_era = z.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
-    (year_of_era + era * 400 + i64::from(month <= 2), month, day_of_year - (153 * shifted + 2) / 5 + 1)
-}
-
 /// Type of all timestamps in files.
 pub(crate) fn timestamp() -> DataType {
     DataType::Timestamp(TimeUnit::Millisecond, Some("UTC".into()))
@@ -275,20 +257,6 @@ fn delta_type(of: &DataType) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn dates_are_utc_days() {
-        for (ms, date) in [
-            (0, "1970-01-01"),
-            (-1, "1969-12-31"),
-            (951_782_400_000, "2000-02-29"),
-            (1_780_272_000_000, "2026-06-01"),
-            (4_107_542_399_999, "2100-02-28"),
-            (4_107_542_400_000, "2100-03-01"),
-        ] {
-            assert_eq!(partition_date(ms), date);
-        }
-    }
 
     #[test]
     fn a_column_has_one_type_in_all_kinds() {

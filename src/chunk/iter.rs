@@ -32,11 +32,6 @@ impl ChunkCursor {
         self.remaining.is_empty()
     }
 
-    /// An upper bound on the number of remaining samples.
-    pub fn samples_left(&self) -> usize {
-        self.remaining.iter().map(|(_, c)| c.len()).sum()
-    }
-
     /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
     pub fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         while let Some((rank, chunk)) = self.remaining.pop() {

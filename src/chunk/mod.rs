@@ -17,14 +17,14 @@
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
-pub mod bits;
+pub(crate) mod bits;
 pub mod error;
-pub mod float;
-pub mod histogram;
-pub mod iter;
-pub mod packed;
-pub mod prometheus;
-pub mod starts;
+pub(crate) mod float;
+pub(crate) mod histogram;
+pub(crate) mod iter;
+pub(crate) mod packed;
+pub(crate) mod prometheus;
+pub(crate) mod starts;
 
 pub use error::Error;
 pub use float::FloatEncoder;

@@ -13,7 +13,7 @@ use super::bits::{FreeBits, push_bits};
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The number of samples at which Prometheus cuts a chunk.
-pub const MAX_SAMPLES: u16 = 120;
+pub(crate) const MAX_SAMPLES: u16 = 120;
 
 /// Exponents (for a mantissa in `[0.5, 1)`) of the zero thresholds that can be encoded in one byte.
 const THRESHOLD_EXPONENTS: std::ops::RangeInclusive<i32> = -242..=11;
@@ -23,7 +23,7 @@ const MAX_THOUSANDTHS: f64 = 33_554_430.0;
 /// The encoding of a chunk. The discriminant is the wire value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Encoding {
+pub(crate) enum Encoding {
     /// The encoding for float samples.
     Xor = 1,
     /// Histograms with float counts.
@@ -31,7 +31,7 @@ pub enum Encoding {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrometheusChunk {
+pub(crate) struct PrometheusChunk {
     pub min_t: i64,
     pub max_t: i64,
     pub encoding: Encoding,
@@ -40,7 +40,7 @@ pub struct PrometheusChunk {
 
 /// Encodes the samples of one series, which must arrive in time order.
 #[derive(Debug, Default)]
-pub struct PrometheusEncoder {
+pub(crate) struct PrometheusEncoder {
     open: Option<OpenPrometheusChunk>,
 }
 
@@ -69,7 +69,7 @@ struct HistogramState {
 
 impl PrometheusEncoder {
     /// Appends a float. Returns the previous chunk if this sample starts a new one.
-    pub fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
+    pub(crate) fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
             && let ValueState::Floats(last) = &mut open.kind
@@ -92,7 +92,7 @@ impl PrometheusEncoder {
     }
 
     /// Appends a histogram. Returns the previous chunk if this sample starts a new one.
-    pub fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
+    pub(crate) fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
             && let ValueState::Histograms(layout) = &mut open.kind
@@ -113,7 +113,7 @@ impl PrometheusEncoder {
     }
 
     /// Finishes and returns the open chunk, if any.
-    pub fn finish(&mut self) -> Option<PrometheusChunk> {
+    pub(crate) fn finish(&mut self) -> Option<PrometheusChunk> {
         let mut open = self.open.take()?;
         open.out.buf[..2].copy_from_slice(&open.samples.to_be_bytes());
         let encoding = match open.kind {

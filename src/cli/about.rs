@@ -12,33 +12,33 @@ use clap_complete::Shell;
 use super::Cli;
 
 #[derive(Debug, clap::Args)]
-pub struct ManArgs {
+pub(super) struct ManArgs {
     /// Directory to write one page per command to, such as /usr/local/share/man/man1
     directory: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct CompletionsArgs {
+pub(super) struct CompletionsArgs {
     /// Shell to generate completions for
     shell: Shell,
 }
 
 /// Prints the version and the revision it was built from.
-pub fn version() -> anyhow::Result<()> {
+pub(super) fn version() -> anyhow::Result<()> {
     let revision = option_env!("METROLITH_REVISION").unwrap_or("unknown");
     writeln!(std::io::stdout(), "metrolith {}, revision {revision}", env!("CARGO_PKG_VERSION"))?;
     Ok(())
 }
 
 /// Prints a shell completion script.
-pub fn completions(args: &CompletionsArgs) -> anyhow::Result<()> {
+pub(super) fn completions(args: &CompletionsArgs) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "metrolith", &mut script);
     std::io::stdout().write_all(&script)?;
     Ok(())
 }
 
-pub fn man(args: &ManArgs) -> anyhow::Result<()> {
+pub(super) fn man(args: &ManArgs) -> anyhow::Result<()> {
     let directory = &args.directory;
     let written = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
     written.with_context(|| format!("write manual pages to {}", directory.display()))

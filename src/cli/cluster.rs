@@ -50,7 +50,7 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Args {
+pub(super) struct Args {
     #[command(subcommand)]
     command: Command,
     /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
@@ -124,7 +124,7 @@ struct WaitArgs {
     wait: bool,
 }
 
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     runtime.block_on(ClusterClient { url: args.url.trim_end_matches('/').to_owned() }.execute(args.command))
 }

@@ -5,13 +5,13 @@
 //!
 //! *Not here:* measuring the server's memory or CPU; the target can be any remote-write receiver.
 
-pub mod ack_log;
+pub(crate) mod ack_log;
 mod encode;
 mod sender;
 mod slots;
 mod stats;
 mod verify;
-pub mod workload;
+pub(crate) mod workload;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use crate::ingest::decode::Protocol;
 use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
 use sender::LoadRun;
-pub use stats::LoadReport;
+pub(crate) use stats::LoadReport;
 use stats::LoadStats;
 use workload::Workload;
 
@@ -48,7 +48,7 @@ The exit code is 1 if any sample was not acknowledged.";
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Args {
+pub(crate) struct Args {
     /// Comma-separated server URLs; on failure the next one is tried. The path defaults to /api/v1/write
     #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     pub url: String,
@@ -100,7 +100,7 @@ pub struct Args {
 }
 
 /// Generates load, showing progress and a final report. Fails if any sample was not stored.
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(crate) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     if let Some(log) = &args.verify {
         return runtime.block_on(check(&args, log));
@@ -143,7 +143,7 @@ fn tenant_name(args: &Args) -> String {
 }
 
 /// Generates load until completion or Ctrl-C, and returns the report.
-pub async fn drive(args: Args) -> anyhow::Result<LoadReport> {
+pub(crate) async fn drive(args: Args) -> anyhow::Result<LoadReport> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();

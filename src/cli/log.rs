@@ -23,7 +23,7 @@ Stop the node first.";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Args {
+pub(super) struct Args {
     #[command(subcommand)]
     command: Command,
     /// Data directory of the node
@@ -39,7 +39,7 @@ enum Command {
     Repair,
 }
 
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
     let mut log = StoppedLog::open(&args.data_dir)?;
     if log.segments() == 0 {

@@ -17,7 +17,7 @@ mod about;
 mod cluster;
 mod columns;
 mod config;
-pub mod load;
+pub(crate) mod load;
 mod log;
 mod query;
 mod rules;

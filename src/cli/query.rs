@@ -31,7 +31,7 @@ Examples:
 Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds.";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum QueryFormat {
+pub(super) enum QueryFormat {
     /// Aligned columns
     Table,
     /// The response's `data`, indented; the only format that preserves every label exactly
@@ -44,7 +44,7 @@ pub enum QueryFormat {
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Args {
+pub(super) struct Args {
     /// PromQL expression
     expr: String,
     /// Server URL, optionally with a path prefix before /api/v1. To authenticate, use https://user:password@host or set
@@ -74,7 +74,7 @@ pub struct Args {
     timeout: String,
 }
 
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let timeout = time::duration_ms(&args.timeout).context("--timeout")?;
     let request = QueryForm::new(&args, SystemClock::new().now_ms())?;

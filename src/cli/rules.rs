@@ -18,7 +18,7 @@ use clap::ValueEnum;
 use crate::promql::ParseOptions;
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub(super) struct Args {
     #[command(subcommand)]
     command: Command,
 }
@@ -147,7 +147,7 @@ struct TestArgs {
     reading: ParsingArgs,
 }
 
-pub fn run(args: Args) -> ExitCode {
+pub(super) fn run(args: Args) -> ExitCode {
     match args.command {
         Command::Check(args) => check::run(&args),
         Command::Test(args) => test::run(&args),

@@ -35,7 +35,7 @@ Every configuration key is also a flag and an environment variable (METROLITH_LO
 SIGTERM stops the node gracefully; kill -9 is safe too.";
 
 #[derive(Debug)]
-pub struct Args {
+pub(super) struct Args {
     config: Option<PathBuf>,
     /// Dotted key and text of every flag given.
     flags: Vec<(String, String)>,
@@ -93,7 +93,7 @@ impl clap::FromArgMatches for Args {
 }
 
 /// Runs a node until shutdown.
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(args: Args) -> anyhow::Result<()> {
     restrict_umask();
     let memory = container::memory_limit();
     let load = move || {

@@ -8,7 +8,7 @@ use reqwest::header::{AUTHORIZATION, HeaderValue};
 use url::{Host, Url};
 
 /// Normalises the comma-separated addresses of `--url`: `localhost:9009` becomes `http://localhost:9009`.
-pub fn addresses(text: &str) -> Result<String, String> {
+pub(super) fn addresses(text: &str) -> Result<String, String> {
     let address = |text: &str| {
         let text = text.trim();
         let full_url = match text.starts_with(':') {
@@ -31,7 +31,7 @@ pub fn addresses(text: &str) -> Result<String, String> {
 const AUTHORIZATION_VARIABLE: &str = "METROLITH_AUTHORIZATION";
 
 /// Masks the passwords of all URLs in `text`.
-pub fn without_passwords(text: &str) -> String {
+pub(super) fn without_passwords(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
@@ -51,7 +51,7 @@ pub fn without_passwords(text: &str) -> String {
 }
 
 /// Returns a client builder with the authorisation and proxy settings for these servers.
-pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
+pub(super) fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     let is_loopback = |url: &str| match Url::parse(url).ok().as_ref().and_then(Url::host) {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(ip)) => ip.is_loopback(),
@@ -69,7 +69,7 @@ pub fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
 }
 
 /// Advice for common failures of a request. The HTTP client exposes most of their causes only as text.
-pub fn hint(error: &str) -> Option<&'static str> {
+pub(super) fn hint(error: &str) -> Option<&'static str> {
     let hints = [
         ("tcp connect error", "check that the server is running at this address"),
         ("invalid HTTP version", "--url needs the node's HTTP port (9009), not its gRPC port"),

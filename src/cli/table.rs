@@ -47,7 +47,7 @@ docs/backup.md) replaces history with copies that Metrolith cannot read. The rep
 bucket, and this command restores them to the table.";
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub(super) struct Args {
     #[command(subcommand)]
     command: Command,
 }
@@ -116,7 +116,7 @@ enum TableFormat {
     Json,
 }
 
-pub fn run(args: Args) -> anyhow::Result<()> {
+pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let text = runtime.block_on(async {
         match args.command {

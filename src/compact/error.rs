@@ -11,7 +11,7 @@ use crate::raft::RaftError;
 use crate::{meta, store};
 
 #[derive(Debug, thiserror::Error)]
-pub enum CompactError {
+pub(crate) enum CompactError {
     /// An input block cannot be read. It is quarantined if it is corrupt or missing.
     #[error("block {block}: {source}")]
     Block { block: BlockName, source: block::Error },

@@ -27,7 +27,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 const MISMATCH_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// The blocks whose newest sample is older than `before_ms`.
-pub fn expired(table: &TableSnapshot, before_ms: i64) -> Vec<Arc<Block>> {
+pub(crate) fn expired(table: &TableSnapshot, before_ms: i64) -> Vec<Arc<Block>> {
     table.blocks().iter().filter(|block| block.tags.range.end < before_ms).cloned().collect()
 }
 

@@ -18,7 +18,7 @@ use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, Matcher, Res
 const SERIES_BATCH_SIZE: usize = 4096;
 
 /// A block to be merged.
-pub struct MergeInput {
+pub(crate) struct MergeInput {
     /// Identifies the block in errors.
     pub name: BlockName,
     /// Epoch and sequence number of the block's commit. The lowest rank wins for duplicate timestamps.
@@ -28,7 +28,7 @@ pub struct MergeInput {
 
 /// One series, merged from all inputs.
 #[derive(Debug, Clone, PartialEq)]
-pub struct MergedSeries {
+pub(crate) struct MergedSeries {
     pub labels: Labels,
     /// Hash of tenant and labels.
     pub hash: u64,
@@ -38,7 +38,7 @@ pub struct MergedSeries {
 }
 
 /// A k-way merge over the series of several blocks.
-pub struct SeriesMerger {
+pub(crate) struct SeriesMerger {
     inputs: Vec<InputCursor>,
     /// The next series of each input that has one.
     next: BinaryHeap<Reverse<HeapEntry>>,
@@ -58,7 +58,7 @@ struct HeapEntry {
 }
 
 impl SeriesMerger {
-    pub async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
+    pub(crate) async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
         let mut merge = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
         for (i, input) in inputs.into_iter().enumerate() {
             let exemplars = input.reader.exemplars(&[] as &[Matcher], TimeRange::all()).await;
@@ -70,7 +70,7 @@ impl SeriesMerger {
     }
 
     /// The next series that has samples.
-    pub async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
         while let Some(Reverse(first)) = self.next.pop() {
             let (labels, hash) = (first.series.labels.clone(), first.series.hash);
             let mut entries = vec![first];

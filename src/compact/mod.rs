@@ -17,15 +17,15 @@
 //!
 //! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
 
-pub mod compactor;
-pub mod error;
-pub mod expiry;
-pub mod merge;
-pub mod metrics;
-pub mod plan;
+pub(crate) mod compactor;
+pub(crate) mod error;
+pub(crate) mod expiry;
+pub(crate) mod merge;
+pub(crate) mod metrics;
+pub(crate) mod plan;
 #[cfg(test)]
 mod tests;
 
-pub use compactor::{CompactOptions, CompactionSummary, Compactor};
-pub use error::CompactError;
-pub use metrics::Metrics;
+pub(crate) use compactor::{CompactOptions, Compactor};
+pub(crate) use error::CompactError;
+pub(crate) use metrics::Metrics;

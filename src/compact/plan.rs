@@ -25,24 +25,24 @@ use crate::store::catalog::BlockTags;
 use crate::store::catalog::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
 
-pub const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// The only resolution that is compacted.
-pub const RAW: &str = "raw";
+pub(crate) const RAW: &str = "raw";
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
-pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
+pub(crate) const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 
 /// Period lengths, each a multiple of the previous one. Longer blocks reduce the per-block cost of long queries. The
 /// first length is only for tables whose retention is too short for the others.
 const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
 
 /// The sample count at which an output block is cut: about 200 MB.
-pub const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
+pub(crate) const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
 /// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds this many
 /// timestamps in memory. Readers reject twice this number.
-pub const MAX_LONG_SAMPLES: u64 = 1 << 26;
+pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file
 /// stays in memory until it is written.
@@ -72,7 +72,7 @@ impl Eligibility {
 
 /// Blocks of one period to merge into one block, or into several if they are large.
 #[derive(Debug, Clone, PartialEq)]
-pub struct CompactionJob {
+pub(crate) struct CompactionJob {
     /// Start of the period, in milliseconds.
     pub start: i64,
     /// Length of the period, in milliseconds.
@@ -82,7 +82,7 @@ pub struct CompactionJob {
 }
 
 /// Plans the jobs of a table, oldest first, for periods of up to `longest_ms`. Blocks in `except` are skipped.
-pub fn jobs(
+pub(crate) fn jobs(
     table: &TableSnapshot,
     eligibility: Eligibility,
     except: &BTreeSet<BlockName>,
@@ -146,7 +146,7 @@ fn is_ingested(block: &Arc<Block>) -> bool {
 }
 
 /// Epoch and sequence number of a block's commit. The lowest rank wins for duplicate timestamps.
-pub fn rank(block: &Block) -> (u64, u64) {
+pub(crate) fn rank(block: &Block) -> (u64, u64) {
     (block.tags.epoch.map_or(0, |epoch| epoch.0), block.tags.sequence)
 }
 

@@ -53,7 +53,7 @@ impl LoadedConfig {
 }
 
 /// Returns this process's cgroup (v2 or v1) memory limit in bytes, or `None` if it has none.
-pub fn memory_limit() -> Option<u64> {
+pub(crate) fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_of(&groups, Path::new("/sys/fs/cgroup"))
 }

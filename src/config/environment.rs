@@ -6,15 +6,15 @@
 //! *Not here:* precedence (`Config::load`).
 
 /// Finds a variable by its name.
-pub type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Looks up a variable in the process environment.
-pub fn process_variable(name: &str) -> Option<String> {
+pub(crate) fn process_variable(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 /// The variable of a dotted key: `query.max_samples` is `METROLITH_QUERY_MAX_SAMPLES`.
-pub fn variable_name(key: &str) -> String {
+pub(crate) fn variable_name(key: &str) -> String {
     format!("METROLITH_{}", key.replace('.', "_").to_uppercase())
 }
 

@@ -23,10 +23,10 @@ use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
 use crate::model::TenantId;
 
 /// Loads the configuration in the same way as at startup.
-pub type ConfigLoader = Box<dyn Fn() -> Result<LoadedConfig, Error> + Send + Sync>;
+pub(crate) type ConfigLoader = Box<dyn Fn() -> Result<LoadedConfig, Error> + Send + Sync>;
 
 /// Applies a new log level.
-pub type SetLogLevel = Box<dyn Fn(&LogLevel) + Send + Sync>;
+pub(crate) type SetLogLevel = Box<dyn Fn(&LogLevel) + Send + Sync>;
 
 /// A shared handle to the configuration. Dereferences to the startup configuration.
 #[derive(Clone)]

@@ -6,7 +6,7 @@
 use super::value::Value;
 
 /// One setting, as passed to a visitor.
-pub struct Setting<'a> {
+pub(crate) struct Setting<'a> {
     /// Dotted path, as in a file: `query.timeout`.
     pub key: String,
     /// The setting's doc comment.
@@ -19,7 +19,7 @@ pub struct Setting<'a> {
 }
 
 /// A struct of settings.
-pub trait Section {
+pub(crate) trait Section {
     /// Calls `each` for every setting, in definition order; keys begin with `prefix`.
     fn visit(&mut self, prefix: &str, each: &mut dyn FnMut(Setting<'_>));
     /// Calls `each` with the key and documentation of every nested section.

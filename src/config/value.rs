@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 use crate::model::time::{format_duration_ms, parse_duration_ms};
 
 /// A type a setting may have.
-pub trait Value {
+pub(crate) trait Value {
     /// Parses `text` and replaces the value. The error describes the expected syntax.
     fn set(&mut self, text: &str) -> Result<(), String>;
     /// The value as it would be written in a file.

@@ -54,7 +54,10 @@ pub trait Disk: Send + Sync + 'static {
 }
 
 /// Runs `work`, which blocks on `disk`, without stalling async tasks.
-pub async fn blocking<T: Send + 'static>(disk: &dyn Disk, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) async fn blocking<T: Send + 'static>(
+    disk: &dyn Disk,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     match disk.device_time() {
         None => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
         Some(time) => {

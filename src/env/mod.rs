@@ -13,10 +13,10 @@
 
 pub mod clock;
 pub mod crash;
-pub mod descriptors;
-pub mod disk;
-pub mod rng;
-pub mod work;
+pub(crate) mod descriptors;
+pub(crate) mod disk;
+pub(crate) mod rng;
+pub(crate) mod work;
 
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};

@@ -32,17 +32,17 @@ thread_local! {
 }
 
 /// Makes [`random_u64`] on this thread return the sequence of `seed`. A simulation runs on one thread.
-pub fn seed_thread(seed: u64) {
+pub(crate) fn seed_thread(seed: u64) {
     FIXED.set(Some(seed));
 }
 
 /// Whether this thread is seeded, and therefore runs a simulation.
-pub fn is_seeded() -> bool {
+pub(crate) fn is_seeded() -> bool {
     FIXED.get().is_some()
 }
 
 /// Returns a system random number, or the next in the sequence if the thread is [seeded](seed_thread).
-pub fn random_u64() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     let Some(state) = FIXED.get() else { return rand::random() };
     let sequence = SeededRng::new(state);
     let next = sequence.next_u64();

@@ -8,7 +8,7 @@ use tokio::task::{JoinError, spawn_blocking};
 use super::rng;
 
 /// Runs a CPU-heavy future without stalling async tasks. Fails if it panics or the runtime shuts down.
-pub async fn offload<F>(work: F) -> Result<F::Output, JoinError>
+pub(crate) async fn offload<F>(work: F) -> Result<F::Output, JoinError>
 where
     F: Future<Output: Send> + Send + 'static,
 {

@@ -225,11 +225,6 @@ impl Head {
         self.ids.get(id.0).is_some()
     }
 
-    pub fn series_tenant(&self, id: SeriesId) -> Option<TenantIdx> {
-        let slot = self.ids.get(id.0)?;
-        self.slab.get(slot).map(|s| TenantIdx(s.tenant))
-    }
-
     /// All windows that are not flushed, by start and generation.
     pub fn windows(&self) -> Vec<WindowInfo> {
         self.windows.list().to_vec()

@@ -27,22 +27,22 @@ const SLACK_MS: i64 = 5_000;
 const MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
-pub fn max_lateness_ms(limits: &Limits) -> i64 {
+pub(crate) fn max_lateness_ms(limits: &Limits) -> i64 {
     (limits.out_of_order_time_window.as_millis() as i64).max(LIVE_MS)
 }
 
 /// The lateness that shard leaders accept, milliseconds.
-pub fn leader_max_lateness_ms(limits: &Limits) -> i64 {
+pub(crate) fn leader_max_lateness_ms(limits: &Limits) -> i64 {
     max_lateness_ms(limits).saturating_add(SLACK_MS)
 }
 
 /// The oldest live timestamp. Live samples are neither late nor history, so they need no lookup of stored data.
-pub fn live_from(now: i64, limits: &Limits) -> i64 {
+pub(crate) fn live_from(now: i64, limits: &Limits) -> i64 {
     now.saturating_sub(max_lateness_ms(limits)).max(window_start(now - HISTORY_MS))
 }
 
 /// A lower bound on the timestamps that enter heads, milliseconds. It holds even if `now` is a few hours stale.
-pub fn oldest_in_heads(now: i64) -> i64 {
+pub(crate) fn oldest_in_heads(now: i64) -> i64 {
     window_start(now - HISTORY_MS) - 2 * WINDOW_MS
 }
 

@@ -20,19 +20,19 @@
 //! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). They are independent of each other, and
 //! this module connects them.
 
-pub mod backfill;
-pub mod codec;
+pub(crate) mod backfill;
+pub(crate) mod codec;
 pub mod decode;
 mod duplicates;
 pub mod error;
-pub mod flush;
+pub(crate) mod flush;
 pub mod forward;
 pub mod limits;
-pub mod metrics;
-pub mod outcome;
-pub mod pipeline;
+pub(crate) mod metrics;
+pub(crate) mod outcome;
+pub(crate) mod pipeline;
 pub mod shard;
-pub mod stored;
+pub(crate) mod stored;
 
 pub use error::IngestError;
 pub use pipeline::Ingest;

@@ -30,7 +30,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The conditions under which nodes may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Removal {
+pub(crate) enum Removal {
     /// The nodes must hold no voters.
     Drained,
     /// Every group must be able to continue without the nodes.
@@ -40,7 +40,7 @@ pub enum Removal {
 }
 
 /// Checks changes against the live state of the cluster, and proposes them to meta.
-pub struct ClusterAdmin<'a> {
+pub(crate) struct ClusterAdmin<'a> {
     pub meta: &'a Client,
     pub local_replica: Box<dyn Fn(GroupId) -> Option<Group> + Send + Sync + 'a>,
     /// Generates the ids of new replicas.
@@ -49,7 +49,7 @@ pub struct ClusterAdmin<'a> {
 
 impl ClusterAdmin<'_> {
     /// Moves all replicas off a node, and places no new ones on it.
-    pub async fn drain(&self, node: NodeId, fewer_copies: bool) -> Result<(), Error> {
+    pub(crate) async fn drain(&self, node: NodeId, fewer_copies: bool) -> Result<(), Error> {
         // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node
         // stalls.
         let accepts_replicas = |other: &Node| other.id != node && other.status == NodeStatus::Active;
@@ -62,11 +62,16 @@ impl ClusterAdmin<'_> {
     }
 
     /// Lets a drained node receive replicas again.
-    pub async fn activate(&self, node: NodeId) -> Result<(), Error> {
+    pub(crate) async fn activate(&self, node: NodeId) -> Result<(), Error> {
         self.propose(Command::SetNodeStatus(node, NodeStatus::Active)).await
     }
 
-    pub async fn remove(&self, nodes: &BTreeSet<NodeId>, removal: Removal, fewer_copies: bool) -> Result<(), Error> {
+    pub(crate) async fn remove(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        removal: Removal,
+        fewer_copies: bool,
+    ) -> Result<(), Error> {
         let (force, lose_data) = (removal != Removal::Drained, removal == Removal::LosingData);
         if lose_data {
             self.abandon_unreachable_shards(nodes).await?;
@@ -84,7 +89,7 @@ impl ClusterAdmin<'_> {
     }
 
     /// Starts an epoch with the given number of shards.
-    pub async fn reshard(&self, shards: u32) -> Result<(), Error> {
+    pub(crate) async fn reshard(&self, shards: u32) -> Result<(), Error> {
         self.sync_meta().await?;
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
         self.begin_epoch(shards, &|_| true).await

@@ -20,7 +20,7 @@ use crate::raft::ReplicaId;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that a new node and the cluster can reach each other, because the cluster relies on it once it is admitted.
-pub async fn check_new_node(meta: &Client, address: &str, meta_replica: ReplicaId) -> Result<(), Error> {
+pub(crate) async fn check_new_node(meta: &Client, address: &str, meta_replica: ReplicaId) -> Result<(), Error> {
     if let Some(node) = live_node_at_address(meta, address, meta_replica).await {
         return Err(Error::new(
             Kind::Invalid,

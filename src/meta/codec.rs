@@ -31,11 +31,11 @@ pub enum Malformed {
 
 /// Writes fields one after another.
 #[derive(Default)]
-pub struct Writer(pub Vec<u8>);
+pub(crate) struct Writer(pub Vec<u8>);
 
 impl Writer {
     /// Writes an unsigned number as LEB128.
-    pub fn number(&mut self, mut n: u64) -> &mut Self {
+    pub(crate) fn number(&mut self, mut n: u64) -> &mut Self {
         while n >= 0x80 {
             self.0.push(n as u8 | 0x80);
             n >>= 7;
@@ -45,35 +45,35 @@ impl Writer {
     }
 
     /// Writes a signed number in zigzag encoding.
-    pub fn signed(&mut self, n: i64) -> &mut Self {
+    pub(crate) fn signed(&mut self, n: i64) -> &mut Self {
         self.number(((n << 1) ^ (n >> 63)) as u64)
     }
 
     /// Writes 0 for `None`, otherwise the number plus one.
-    pub fn optional(&mut self, n: Option<u64>) -> &mut Self {
+    pub(crate) fn optional(&mut self, n: Option<u64>) -> &mut Self {
         // Versions and sequences count from 0 by ones: u64::MAX is never reached.
         self.number(n.map_or(0, |n| n.saturating_add(1)))
     }
 
     /// Writes length-prefixed bytes.
-    pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// Writes a length-prefixed string.
-    pub fn text(&mut self, text: &str) -> &mut Self {
+    pub(crate) fn text(&mut self, text: &str) -> &mut Self {
         self.bytes(text.as_bytes())
     }
 }
 
 /// Reads fields one after another.
-pub struct Reader(pub Bytes);
+pub(crate) struct Reader(pub Bytes);
 
 impl Reader {
     /// See [`Writer::number`].
-    pub fn number(&mut self) -> Result<u64, Malformed> {
+    pub(crate) fn number(&mut self) -> Result<u64, Malformed> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.0.try_get_u8().map_err(|_| Malformed::Truncated)?;
@@ -90,49 +90,49 @@ impl Reader {
     }
 
     /// See [`Writer::signed`].
-    pub fn signed(&mut self) -> Result<i64, Malformed> {
+    pub(crate) fn signed(&mut self) -> Result<i64, Malformed> {
         let n = self.number()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
     /// See [`Writer::optional`].
-    pub fn optional(&mut self) -> Result<Option<u64>, Malformed> {
+    pub(crate) fn optional(&mut self) -> Result<Option<u64>, Malformed> {
         Ok(self.number()?.checked_sub(1))
     }
 
     /// Reads a number that must fit in 32 bits.
-    pub fn number32(&mut self) -> Result<u32, Malformed> {
+    pub(crate) fn number32(&mut self) -> Result<u32, Malformed> {
         u32::try_from(self.number()?).map_err(|_| Malformed::Number)
     }
 
     /// Reads an item count. Each item takes at least one byte, so the count cannot exceed the remaining bytes.
-    pub fn count(&mut self) -> Result<usize, Malformed> {
+    pub(crate) fn count(&mut self) -> Result<usize, Malformed> {
         let n = self.number()?;
         if n > self.0.len() as u64 { Err(Malformed::Truncated) } else { Ok(n as usize) }
     }
 
     /// See [`Writer::bytes`]; shares the buffer.
-    pub fn bytes(&mut self) -> Result<Bytes, Malformed> {
+    pub(crate) fn bytes(&mut self) -> Result<Bytes, Malformed> {
         let len = self.count()?;
         Ok(self.0.split_to(len))
     }
 
     /// See [`Writer::text`].
-    pub fn text(&mut self) -> Result<String, Malformed> {
+    pub(crate) fn text(&mut self) -> Result<String, Malformed> {
         String::from_utf8(self.bytes()?.into()).map_err(|_| Malformed::Text)
     }
 
-    pub fn tenant(&mut self) -> Result<TenantId, Malformed> {
+    pub(crate) fn tenant(&mut self) -> Result<TenantId, Malformed> {
         TenantId::new(&self.text()?).map_err(|_| Malformed::Text)
     }
 
     /// Reads 16 length-prefixed bytes.
-    pub fn uuid(&mut self) -> Result<uuid::Uuid, Malformed> {
+    pub(crate) fn uuid(&mut self) -> Result<uuid::Uuid, Malformed> {
         uuid::Uuid::from_slice(&self.bytes()?).map_err(|_| Malformed::Text)
     }
 
     /// Reads 16 or 0 length-prefixed bytes.
-    pub fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, Malformed> {
+    pub(crate) fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, Malformed> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {
             return Ok(None);
@@ -141,7 +141,7 @@ impl Reader {
     }
 
     /// Checks that nothing is left.
-    pub fn end(&self) -> Result<(), Malformed> {
+    pub(crate) fn end(&self) -> Result<(), Malformed> {
         if self.0.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
     }
 }

@@ -36,10 +36,10 @@ const TABLES_IN_FLIGHT: usize = 8;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Initial and maximum delay after a failed round; the delay doubles each time.
-pub const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+pub(crate) const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 /// Proposes an entry to meta and returns the reply.
-pub type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
+pub(crate) type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
 
 /// Copies table versions. Active only on meta's leader, to avoid duplicate work.
 pub struct Copier {

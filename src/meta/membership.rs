@@ -14,7 +14,7 @@ use crate::raft::{Members, ReplicaId};
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MembershipStep {
+pub(crate) enum MembershipStep {
     /// The group matches its placement, or must wait for replicas to catch up.
     Nothing,
     AddLearner(ReplicaId, NodeId),
@@ -27,7 +27,7 @@ pub enum MembershipStep {
 /// Adapts a placement to the existing members. A voter on a desired node stays even if the placement names a new
 /// replica there: the placement moved away and back before the voter left, and a node has only one replica per group. A
 /// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
-pub fn attainable(desired: &Placement, members: &Members) -> Placement {
+pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
     let stays = |node: &NodeId| {
         let on = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
         members.voters.iter().find(on).map(|(replica, _)| *replica)
@@ -40,7 +40,7 @@ pub fn attainable(desired: &Placement, members: &Members) -> Placement {
 
 /// Returns the next step for the leader `me` from `members` towards `desired`. `caught_up` and `never_responded`
 /// describe replication from this leader. Leadership is transferred only to nodes that satisfy `may_lead`.
-pub fn next(
+pub(crate) fn next(
     members: &Members,
     desired: &Placement,
     caught_up: &BTreeSet<ReplicaId>,

@@ -16,30 +16,30 @@
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 
-pub mod admin;
-pub mod admission;
-pub mod barrier;
-pub mod client;
-pub mod cluster;
-pub mod codec;
-pub mod command;
-pub mod copier;
-pub mod horizons;
-pub mod leases;
+pub(crate) mod admin;
+pub(crate) mod admission;
+pub(crate) mod barrier;
+pub(crate) mod client;
+pub(crate) mod cluster;
+pub(crate) mod codec;
+pub(crate) mod command;
+pub(crate) mod copier;
+pub(crate) mod horizons;
+pub(crate) mod leases;
 pub mod machine;
-pub mod majority;
-pub mod membership;
-pub mod metrics;
-pub mod placement;
-pub mod protocol;
-pub mod rebuild;
+pub(crate) mod majority;
+pub(crate) mod membership;
+pub(crate) mod metrics;
+pub(crate) mod placement;
+pub(crate) mod protocol;
+pub(crate) mod rebuild;
 mod recorded_time;
 pub mod reply;
-pub mod shard_map;
+pub(crate) mod shard_map;
 mod snapshot;
-pub mod state;
-pub mod sweep;
-pub mod upgrade;
+pub(crate) mod state;
+pub(crate) mod sweep;
+pub(crate) mod upgrade;
 
 pub use barrier::MetaBarrier;
 pub use client::Client;

@@ -24,17 +24,17 @@ use super::state::State;
 use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
 
-pub mod copies;
+pub(crate) mod copies;
 mod leaders;
 
 /// Maximum number of groups changed per plan; each move copies a head to another node.
-pub const MAX_MOVES: usize = 4;
+pub(crate) const MAX_MOVES: usize = 4;
 /// Maximum number of voters in the meta and alerting groups.
-pub const META_VOTERS: usize = 5;
+pub(crate) const META_VOTERS: usize = 5;
 
 /// Returns up to [`MAX_MOVES`] placement changes. The caller plans again once the groups have converged. `live` reports
 /// node liveness, with a grace period; `fresh` generates unused replica ids.
-pub fn plan(
+pub(crate) fn plan(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
     fresh: &mut dyn FnMut() -> ReplicaId,
@@ -49,7 +49,7 @@ pub fn plan(
 }
 
 /// Places the shards of a new epoch, for [`Command::Reshard`](super::Command::Reshard); empty if no node is usable.
-pub fn place_epoch(
+pub(crate) fn place_epoch(
     state: &State,
     epoch: Epoch,
     shards: u32,
@@ -71,7 +71,7 @@ pub fn place_epoch(
 }
 
 /// Returns the initial placement of the alerting group; `None` if no node is usable.
-pub fn place_alerting(
+pub(crate) fn place_alerting(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
     fresh: &mut dyn FnMut() -> ReplicaId,

@@ -11,52 +11,52 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
-pub const CURRENT: u32 = 6;
+pub(crate) const CURRENT: u32 = 6;
 
 /// Tables may name a Delta writer feature.
-pub const TABLE_WRITER_FEATURE: u32 = 1;
+pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
 
 /// Nodes report their clocks to each other.
-pub const CLOCKS: u32 = 2;
+pub(crate) const CLOCKS: u32 = 2;
 
 /// The node that receives a write classifies late samples, and stores old ones without passing through heads.
-pub const LATENESS: u32 = 2;
+pub(crate) const LATENESS: u32 = 2;
 
 /// The alerting group may exist. Older nodes treat every group except meta as a shard.
-pub const ALERTING: u32 = 3;
+pub(crate) const ALERTING: u32 = 3;
 
 /// A rule group that is being set may adopt alerts from other groups.
-pub const ADOPTED_ALERTS: u32 = 4;
+pub(crate) const ADOPTED_ALERTS: u32 = 4;
 
 /// Results of rules that are too large for one entry are decided in parts.
-pub const DECISIONS_IN_PARTS: u32 = 5;
+pub(crate) const DECISIONS_IN_PARTS: u32 = 5;
 
 /// Samples expire based on the time recorded in meta, and nodes report their retention settings to each other.
-pub const RETENTION: u32 = 6;
+pub(crate) const RETENTION: u32 = 6;
 
 /// The alerting group elects the active replica of each HA pair.
-pub const ELECTIONS: u32 = 6;
+pub(crate) const ELECTIONS: u32 = 6;
 
 /// The bucket may be moved.
-pub const MOVED_BUCKET: u32 = 6;
+pub(crate) const MOVED_BUCKET: u32 = 6;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 
 /// The version that this node announces: the package version plus the protocol level.
-pub fn announced_version() -> String {
+pub(crate) fn announced_version() -> String {
     format!("{}+{LEVEL}.{CURRENT}", env!("CARGO_PKG_VERSION"))
 }
 
 /// The level in an announced version; 0 if it has none.
-pub fn level_of(version: &str) -> u32 {
+pub(crate) fn level_of(version: &str) -> u32 {
     let mut build = version.split_once('+').map_or("", |(_, build)| build).split('.');
     let level = build.find(|part| *part == LEVEL).and_then(|_| build.next());
     level.and_then(|level| level.parse().ok()).unwrap_or(0)
 }
 
 /// An announced version without its build metadata.
-pub fn release_of(version: &str) -> &str {
+pub(crate) fn release_of(version: &str) -> &str {
     version.split_once('+').map_or(version, |(release, _)| release)
 }
 

@@ -21,7 +21,7 @@ const TABLES_IN_FLIGHT: usize = 8;
 
 /// The state found in a bucket, for [`super::Init`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RestoredBucket {
+pub(crate) struct RestoredBucket {
     /// The first epoch free to use: 1 for an empty bucket.
     pub epoch: Epoch,
     /// Every table, by tenant.
@@ -29,7 +29,7 @@ pub struct RestoredBucket {
 }
 
 /// Reads the newest version of every table in the bucket. A node calls this before it bootstraps a cluster.
-pub async fn restore(tables: &Tables) -> Result<RestoredBucket, Error> {
+pub(crate) async fn restore(tables: &Tables) -> Result<RestoredBucket, Error> {
     let found = tables.all().await?;
     if let Some(two) = found.windows(2).find(|two| two[0].tenant() == two[1].tenant()) {
         let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", two[0]);

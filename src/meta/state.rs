@@ -18,7 +18,7 @@ mod leases;
 mod nodes;
 
 pub use leases::Lease;
-pub use nodes::SHARDS_MAX;
+pub(crate) use nodes::SHARDS_MAX;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -38,12 +38,12 @@ use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir};
 
 /// Maximum time from a file's upload to its commit; the orphan collector waits longer.
-pub const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
+pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
 /// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
 /// bucket accepts data files but no log entries, or another tool wrote into the table's log.
-pub const PENDING_MAX_BYTES: u64 = 64 << 20;
+pub(crate) const PENDING_MAX_BYTES: u64 = 64 << 20;
 /// Maximum size of the pending versions of all tables, which must fit in a snapshot.
-pub const ALL_PENDING_MAX_BYTES: u64 = 512 << 20;
+pub(crate) const ALL_PENDING_MAX_BYTES: u64 = 512 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClusterId(pub uuid::Uuid);

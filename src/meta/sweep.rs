@@ -17,7 +17,7 @@ use crate::store::gc::{self, DecidedFlushes, SweepStats};
 use crate::store::{Bucket, Error, Metrics};
 
 /// Sweeps the table of every known tenant. A failure is logged and does not stop the other tables.
-pub async fn sweep(
+pub(crate) async fn sweep(
     bucket: &Bucket,
     tables: &Tables,
     views: &Views,
@@ -83,9 +83,9 @@ mod tests {
     use crate::raft::{ReplicaId, StateMachine};
     use crate::store::catalog::checkpoint;
     use crate::store::catalog::{AddFile, BlockTags, FileStats, RemoveFile, TableSchema, write_version};
-    use crate::store::gc::GRACE;
     use crate::store::layout::{self, DataFile, DirEncoding, TableDir, flush_app_id};
 
+    const GRACE: Duration = Duration::from_secs(24 * 3600);
     const DAY: i64 = 86_400_000;
 
     fn tenant() -> TenantId {

@@ -22,7 +22,7 @@ const APP: &str = "schema";
 const TABLES_PER_COMMIT: usize = 100;
 
 /// The schema to commit with: `newest`, or the first release's while nodes of that release may exist.
-pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
+pub(crate) fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     if state.protocol_level() >= protocol::TABLE_WRITER_FEATURE {
         return newest.clone();
     }
@@ -31,7 +31,7 @@ pub fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
 
 /// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with pending
 /// versions, which may be blocked by another tool's commit.
-pub fn next_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Option<Commit> {
+pub(crate) fn next_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Option<Commit> {
     let is_behind = |version: u32| version < schema.version;
     let mut behind = state
         .tables
@@ -54,7 +54,7 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 ///
 /// If the directory has two possible spellings, the table is created before the first upload. All nodes then agree on
 /// the directory, whichever node or release got there first.
-pub async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
+pub(crate) async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while needs_encoding(tenant) && schema.rules.is_some() {
         let state = meta.views.current();
         if let Some(table) = state.tables.get(tenant).filter(|table| table.version.is_some()) {

@@ -29,9 +29,9 @@ const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
 const META_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Advice for the operator of a node that is not a member of the cluster.
-pub const REJOIN_HINT: &str = "To join as a new node, start with an empty data directory";
+pub(super) const REJOIN_HINT: &str = "To join as a new node, start with an empty data directory";
 
-pub struct Announcer {
+pub(super) struct Announcer {
     /// Provides the node's name, zone and `join` addresses.
     pub config: LiveConfig,
     /// The advertised gRPC address.
@@ -44,7 +44,7 @@ pub struct Announcer {
 
 impl Announcer {
     /// Runs until dropped.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let why = self.refusal().await;
         // Only this task sets the cell.
         let _ = self.refused.set(why);

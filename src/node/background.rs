@@ -28,7 +28,7 @@ const HEAD_STATS_INTERVAL: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
-pub async fn monitor_heads(ingest: Arc<Ingest>) {
+pub(super) async fn monitor_heads(ingest: Arc<Ingest>) {
     let mut ticks = tokio::time::interval(HEAD_STATS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -40,7 +40,7 @@ pub async fn monitor_heads(ingest: Arc<Ingest>) {
 }
 
 /// Counts the active series of all tenants once a minute.
-pub async fn count_active(ingest: Arc<Ingest>) {
+pub(super) async fn count_active(ingest: Arc<Ingest>) {
     // Count before the first sleep: series restored from the log or a snapshot may have been idle for a long time.
     loop {
         let idle_minutes = |tenant: &TenantId| {
@@ -57,7 +57,7 @@ pub async fn count_active(ingest: Arc<Ingest>) {
 }
 
 /// Ingests the node's own metrics, so that a new user has something to query.
-pub async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
+pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
     let settings = &ingest.config.self_monitoring;
     let tenant = settings.owner();
     let mut ticks = tokio::time::interval(settings.interval);
@@ -93,7 +93,7 @@ pub async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeI
 const ISOLATION_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
 
 /// Reports the node as not ready while it cannot reach any other node.
-pub async fn watch_isolation(meta: meta::Client, ready: Arc<Readiness>) {
+pub(super) async fn watch_isolation(meta: meta::Client, ready: Arc<Readiness>) {
     loop {
         // Both counts include this node.
         let is_isolated = meta.views.current().nodes.len() > 1 && meta.reachable_nodes().await.len() <= 1;
@@ -103,7 +103,7 @@ pub async fn watch_isolation(meta: meta::Client, ready: Arc<Readiness>) {
 }
 
 /// Reports the node as not ready once it is removed from the cluster, because it no longer receives updates.
-pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readiness>) {
+pub(super) async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readiness>) {
     loop {
         if !views.current().has_node(me) {
             ready.set_stopping();
@@ -118,12 +118,12 @@ pub async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc<Readin
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 
 /// The delay before the first sweep and between later sweeps.
-pub fn sweep_delays(interval: Duration) -> (Duration, Duration) {
+pub(super) fn sweep_delays(interval: Duration) -> (Duration, Duration) {
     (interval.min(FIRST_SWEEP_DELAY), interval)
 }
 
 /// Removes the files that failed flushes left in the bucket.
-pub struct Sweeper {
+pub(crate) struct Sweeper {
     pub bucket: Bucket,
     pub tables: Arc<Tables>,
     pub meta: meta::Client,
@@ -137,7 +137,7 @@ pub struct Sweeper {
 
 impl Sweeper {
     /// Sweeps every table periodically.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let (mut wait, mut was_ours) = (self.delays.0, false);
         loop {
             tokio::time::sleep(wait).await;
@@ -202,7 +202,7 @@ impl Sweeper {
 }
 
 /// Waits for SIGTERM or SIGINT, and returns the signal's name.
-pub async fn stop_signal() -> &'static str {
+pub(super) async fn stop_signal() -> &'static str {
     let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
     else {
         // Without handlers the default action ends the process, which is safe at any time.

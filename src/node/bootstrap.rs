@@ -21,7 +21,7 @@ use crate::proto::v1::JoinRequest;
 
 /// The addresses in the `join` setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinList {
+pub(super) struct JoinList {
     /// All addresses, in configured order.
     pub all: Vec<String>,
     /// All addresses except this node's.
@@ -30,18 +30,18 @@ pub struct JoinList {
 
 impl JoinList {
     /// Parses the setting. `me` is this node's advertised address.
-    pub fn parse(join: &str, me: &str) -> Self {
+    pub(super) fn parse(join: &str, me: &str) -> Self {
         let all: Vec<String> = join.split(',').map(str::trim).filter(|a| !a.is_empty()).map(str::to_owned).collect();
         let others = all.iter().filter(|address| *address != me).cloned().collect();
         Self { all, others }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
     /// Whether this node is first in the list, and so bootstraps the cluster if none exists.
-    pub fn is_first(&self) -> bool {
+    pub(super) fn is_first(&self) -> bool {
         self.all.first().is_some_and(|first| !self.others.contains(first))
     }
 }
@@ -91,7 +91,7 @@ impl BootstrapBarrier {
 }
 
 /// Joins the other nodes' cluster. Returns `None` once it is certain that they have none.
-pub async fn join_or_await_bootstrap(
+pub(super) async fn join_or_await_bootstrap(
     peers: &Peers,
     socket: &GrpcSocket,
     join_list: &JoinList,

@@ -29,7 +29,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
-pub async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
+pub(super) async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
     let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), what: e.to_string() };
     let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
         return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
@@ -57,7 +57,7 @@ async fn is_owned_by(url: &str, cluster: &str) -> bool {
 
 /// Resolves the bucket's location after `open` found it at a new URL. All nodes use one location: the one recorded in
 /// meta while the bucket is still there, otherwise the first new one that a node proposes.
-pub async fn resolve_location(
+pub(super) async fn resolve_location(
     config: &Config,
     bucket: Bucket,
     mut me: NodeIdentity,
@@ -111,7 +111,7 @@ async fn check_up_to_date(copy: &Bucket, state: &meta::State, original: &str) ->
 }
 
 /// Checks that the bucket is writable and, if the cluster does not exist yet, that it has no owner.
-pub async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool) -> anyhow::Result<()> {
+pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     match bucket.probe(&config.node_name).await {
         Ok(put) => tracing::info!(bucket = url, conditional_put = ?put, "bucket is writable"),
@@ -137,7 +137,7 @@ pub async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool) -> an
 
 /// Whether a cluster member may claim a bucket without an owner, as written by early releases. An empty directory is
 /// never claimed: it may be an unmounted disk, or a local directory with the same path.
-pub fn may_claim(bucket: &Bucket) -> bool {
+pub(super) fn may_claim(bucket: &Bucket) -> bool {
     let Some(dir) = bucket.directory() else { return true };
     // The node that bootstrapped the cluster ran a write probe there.
     let probe = Path::new(layout::PROBE);
@@ -145,7 +145,7 @@ pub fn may_claim(bucket: &Bucket) -> bool {
 }
 
 /// Verifies that `cluster` owns the bucket. Claims an unowned bucket if `may_claim` is set.
-pub async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Result<()> {
+pub(super) async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> anyhow::Result<()> {
     let url = bucket.url();
     let owner = async { if may_claim { bucket.claim(cluster).await.map(Some) } else { bucket.owner().await } };
     let owner = match tokio::time::timeout(OWNER_TIMEOUT, owner).await {
@@ -174,7 +174,7 @@ pub async fn verify_owner(bucket: &Bucket, cluster: &str, may_claim: bool) -> an
 
 impl Components {
     /// Restores and persists table horizons, so recent samples can be queried after a restart without the bucket.
-    pub fn persist_horizons(&self, background: &mut JoinSet<()>) {
+    pub(crate) fn persist_horizons(&self, background: &mut JoinSet<()>) {
         let (disk, cluster) = (Arc::new(SystemDisk), &self.me.cluster);
         let (file, saved) =
             HorizonFile::open(Arc::clone(&disk) as _, &self.config.data_dir, cluster, self.bucket.url());

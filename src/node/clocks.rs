@@ -25,7 +25,7 @@ const MAX_READING_AGE: Duration = Duration::from_secs(10);
 const WARN_AFTER_COMPARISONS: u32 = 3;
 
 /// Keeps the cluster clock up to date.
-pub struct ClockSynchroniser {
+pub(super) struct ClockSynchroniser {
     pub views: Views,
     /// Provides the other nodes' clock readings.
     pub probes: PeerProbes,
@@ -35,12 +35,12 @@ pub struct ClockSynchroniser {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Metrics {
+pub(super) struct Metrics {
     offset: Gauge<f64, std::sync::atomic::AtomicU64>,
 }
 
 impl Metrics {
-    pub fn register(registry: &mut Registry) -> Self {
+    pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let help = "How far the clock of this machine is ahead of the median of the nodes' clocks";
         registry.register("clock_offset_seconds", help, metrics.offset.clone());
@@ -50,7 +50,7 @@ impl Metrics {
 
 impl ClockSynchroniser {
     /// Runs until dropped.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let mut wrong_count = 0;
         loop {
             self.compare();

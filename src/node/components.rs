@@ -73,7 +73,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LATE_WAIT_MS: i64 = WINDOW_MS / 2;
 
 /// The dependencies shared by the roles.
-pub struct Components {
+pub(crate) struct Components {
     pub config: LiveConfig,
     pub clock: Arc<dyn Clock>,
     pub host: Host,
@@ -89,7 +89,7 @@ pub struct Components {
     pub metrics: Metrics,
 }
 
-pub struct Metrics {
+pub(crate) struct Metrics {
     pub raft: raft::Metrics,
     meta: meta::Metrics,
     pub store: store::Metrics,
@@ -102,7 +102,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub fn register(registry: &mut Registry) -> Self {
+    pub(crate) fn register(registry: &mut Registry) -> Self {
         Self {
             raft: raft::Metrics::register(registry),
             meta: meta::Metrics::register(registry),
@@ -119,7 +119,7 @@ impl Metrics {
 
 impl Components {
     /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
-    pub async fn open(
+    pub(crate) async fn open(
         config: LiveConfig,
         clock: Arc<dyn Clock>,
         metrics: Metrics,
@@ -191,7 +191,7 @@ impl Components {
     }
 
     /// Starts probing the other nodes and synchronising cluster time.
-    pub fn start_clock_sync(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
+    pub(crate) fn start_clock_sync(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         let (probes, metrics) = (peers.probes(), self.metrics.clocks.clone());
         background.spawn(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
@@ -199,7 +199,7 @@ impl Components {
     }
 
     /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
-    pub async fn start_shards(&self, background: &mut JoinSet<()>) -> anyhow::Result<Shards> {
+    pub(crate) async fn start_shards(&self, background: &mut JoinSet<()>) -> anyhow::Result<Shards> {
         let shards = Shards::default();
         let (me, host, meta) = (self.me.node(), self.host.clone(), self.meta.clone());
         let budgets = self.budgets.clone();
@@ -238,7 +238,7 @@ impl Components {
     }
 
     /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
-    pub async fn catch_up(&self) {
+    pub(crate) async fn catch_up(&self) {
         let all = async {
             // Meta goes first, because it lists the groups.
             wait_caught_up(&self.meta.group).await;
@@ -261,7 +261,7 @@ impl Components {
     }
 
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
-    pub fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
+    pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
         background.spawn(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
         background.spawn(background::watch_isolation(meta.clone(), Arc::clone(ready)));
@@ -280,7 +280,7 @@ impl Components {
         self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
     }
 
-    pub fn about(&self) -> ProcessInfo {
+    pub(crate) fn about(&self) -> ProcessInfo {
         ProcessInfo {
             node_name: self.config.node_name.clone(),
             directory: std::env::current_dir().map_or_else(|_| String::new(), |dir| dir.display().to_string()),
@@ -288,7 +288,7 @@ impl Components {
         }
     }
 
-    pub fn copier(&self) -> Copier {
+    pub(crate) fn copier(&self) -> Copier {
         let (meta, group) = (self.meta.clone(), self.meta.group.clone());
         let propose = move |entry| {
             let meta = meta.clone();
@@ -311,7 +311,7 @@ impl Components {
         }
     }
 
-    pub fn sweeper(&self) -> background::Sweeper {
+    pub(crate) fn sweeper(&self) -> background::Sweeper {
         background::Sweeper {
             bucket: self.bucket.clone(),
             tables: Arc::clone(&self.tables),
@@ -340,7 +340,7 @@ impl Components {
         SCHEMA.clone()
     }
 
-    pub fn compactor(&self) -> Compactor {
+    pub(crate) fn compactor(&self) -> Compactor {
         let config = &self.config.compaction;
         Compactor {
             me: self.me.node(),
@@ -364,7 +364,7 @@ impl Components {
         }
     }
 
-    pub fn ingest(&self, shards: Shards) -> Ingest {
+    pub(crate) fn ingest(&self, shards: Shards) -> Ingest {
         let config = &self.config;
         let flusher = Flusher {
             shards: shards.clone(),
@@ -432,7 +432,7 @@ impl Components {
         }
     }
 
-    pub async fn cache(&self) -> anyhow::Result<CachedStore> {
+    pub(crate) async fn cache(&self) -> anyhow::Result<CachedStore> {
         let config = &self.config.store;
         let memory_bytes = config.cache_memory_bytes.0 - config.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
         let disk = (config.cache_disk_bytes.0 > 0)
@@ -445,18 +445,18 @@ impl Components {
     }
 
     /// Serves the local heads to other nodes. The memory used counts against this node's query budget.
-    pub fn heads(&self, shards: Shards) -> HeadServer {
+    pub(crate) fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
         HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)
     }
 
     /// Builds the reader of stored samples for the write path.
-    pub fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
+    pub(crate) fn stored(&self, queries: &Queries, heads: &HeadServer) -> StoredReader {
         let (querier, node) = (Arc::clone(&queries.querier), Arc::clone(heads.budget()));
         StoredReader { querier, node, max_bytes: self.config.query.max_bytes.0 }
     }
 
-    pub fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
+    pub(crate) fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
         let config = &self.config.query;
         let readers = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
         let node = Arc::clone(heads.budget());

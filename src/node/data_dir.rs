@@ -13,11 +13,11 @@ use anyhow::{Context, bail};
 use crate::env::{Disk, SystemDisk};
 
 /// An exclusive lock on a data directory.
-pub struct DataDirLock(#[allow(dead_code, reason = "held for its lock")] File);
+pub(super) struct DataDirLock(#[allow(dead_code, reason = "held for its lock")] File);
 
 impl DataDirLock {
     /// Creates the directory if needed and locks it.
-    pub fn acquire(dir: &Path) -> anyhow::Result<Self> {
+    pub(super) fn acquire(dir: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
         let path = dir.join("lock");

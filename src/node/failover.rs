@@ -38,7 +38,7 @@ const FAILOVER_COOLDOWN: Duration = Duration::from_secs(15);
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 
 /// Detects failed nodes and takes over the leadership of their groups.
-pub struct Failover {
+pub(super) struct Failover {
     pub me: NodeId,
     pub host: Host,
     pub views: Views,
@@ -48,7 +48,7 @@ pub struct Failover {
 
 impl Failover {
     /// Runs until dropped.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         tokio::join!(self.watch_connections(), self.watch_hung_nodes());
     }
 

@@ -20,7 +20,7 @@ const FILE: &str = "node.json";
 
 /// The contents of `node.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeIdentity {
+pub(crate) struct NodeIdentity {
     /// The cluster's id.
     pub cluster: String,
     /// The node's id, or 0 while its join request is pending.
@@ -32,21 +32,21 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
+    pub(crate) fn new(cluster: String, node: NodeId, meta_replica: ReplicaId, bucket: String) -> Self {
         Self { cluster, node: node.0, meta_replica: meta_replica.to_string(), bucket }
     }
 
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         NodeId(self.node)
     }
 
-    pub fn meta_replica(&self) -> anyhow::Result<ReplicaId> {
+    pub(crate) fn meta_replica(&self) -> anyhow::Result<ReplicaId> {
         let id = u64::from_str_radix(&self.meta_replica, 16);
         id.map(ReplicaId).with_context(|| format!("{FILE}: replica {:?} is not a number", self.meta_replica))
     }
 
     /// Reads the identity from a data directory. Returns `None` if the node has no cluster yet.
-    pub fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join(FILE);
         let text = match fs::read(&path) {
             Ok(text) => text,
@@ -57,19 +57,19 @@ impl NodeIdentity {
     }
 
     /// Whether the cluster has assigned an id. Until then the identity only records a pending join request.
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.node != 0
     }
 
     /// Durably removes the identity from a data directory.
-    pub fn remove(dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn remove(dir: &Path) -> anyhow::Result<()> {
         let path = dir.join(FILE);
         let removed = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
         removed.with_context(|| format!("remove {}", path.display()))
     }
 
     /// Durably writes the identity to a data directory.
-    pub fn write(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, dir: &Path) -> anyhow::Result<()> {
         let (path, temp): (PathBuf, PathBuf) = (dir.join(FILE), dir.join("node.json.tmp"));
         let text = serde_json::to_vec_pretty(self).context("BUG: cannot serialise the node identity")?;
         let persist = || {

@@ -27,14 +27,14 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duratio
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of a successful join.
-pub struct JoinedCluster {
+pub(super) struct JoinedCluster {
     pub identity: NodeIdentity,
     /// The gRPC addresses of the cluster's nodes.
     pub nodes: Vec<(NodeId, String)>,
 }
 
 /// Tries the addresses in turn until one accepts or rejects the request.
-pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<JoinedCluster> {
+pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<JoinedCluster> {
     let mut wait = RETRY_BACKOFF.0;
     loop {
         for address in addresses {
@@ -53,7 +53,7 @@ pub async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) ->
 
 /// Announces a member's address to all `addresses` concurrently. Returns `Some(Err)` if its cluster rejects it or only
 /// other clusters respond, and `None` if there is no definite response.
-pub async fn announce(
+pub(super) async fn announce(
     peers: &Peers,
     addresses: impl Iterator<Item = String>,
     request: &JoinRequest,
@@ -75,7 +75,7 @@ pub async fn announce(
 
 /// A permanent rejection.
 #[derive(Debug, PartialEq, Eq)]
-pub struct JoinRejection {
+pub(super) struct JoinRejection {
     /// The responder's cluster id. Earlier releases leave it empty.
     pub cluster: String,
     pub why: String,

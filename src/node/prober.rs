@@ -21,7 +21,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Keeps the probe results in [`Peers`] up to date.
-pub struct Prober {
+pub(super) struct Prober {
     pub me: NodeId,
     pub views: Views,
     pub peers: Peers,
@@ -30,7 +30,7 @@ pub struct Prober {
 
 impl Prober {
     /// Runs until dropped.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let probes = self.peers.probes();
         let mut in_flight = FuturesUnordered::new();
         let mut waiting = BTreeSet::new();

@@ -21,12 +21,12 @@ use crate::raft::{Activity, Group, GroupId, Host, Metrics};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
-pub const MIN_IDLE_TIME: Duration = Duration::from_secs(3);
+pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(3);
 /// A node that has not responded for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Quiesces and wakes the groups of this node.
-pub struct Quiescer {
+pub(super) struct Quiescer {
     pub host: Host,
     pub probes: PeerProbes,
     pub clock: Arc<dyn Clock>,
@@ -74,7 +74,7 @@ fn decide(now: QuiesceInputs, after: Duration) -> QuiesceAction {
 
 impl Quiescer {
     /// Runs until dropped. Groups that are quiesced at that point stay so until their next activity.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let mut seen: HashMap<GroupId, ObservedActivity> = HashMap::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;

@@ -43,7 +43,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Moves the membership of groups towards their placement.
-pub struct Reconciler {
+pub(super) struct Reconciler {
     pub host: Host,
     pub meta: meta::Client,
     pub clock: Arc<dyn Clock>,
@@ -53,7 +53,7 @@ pub struct Reconciler {
 
 impl Reconciler {
     /// Runs until dropped, which is safe at any point.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let (mut placed_at, mut contacts, cooldowns) =
             (Duration::ZERO, LastContacts::default(), TransferCooldowns::default());
         let mut bootstrapping_since = BTreeMap::new();
@@ -222,7 +222,7 @@ impl TransferCooldowns {
 }
 
 /// The peers, and a predicate for whether a node's clock is accurate enough to lead.
-pub type TransferTargets<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + Sync));
+pub(super) type TransferTargets<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + Sync));
 
 /// Runs the next membership step of a group led by this node, with a timeout.
 async fn take_step(
@@ -270,7 +270,7 @@ async fn step(
 
 /// Transfers the leadership of all groups led by this node and waits for completion. Skips groups with no eligible
 /// target.
-pub async fn transfer_all_leadership(host: &Host, others: TransferTargets<'_>) {
+pub(super) async fn transfer_all_leadership(host: &Host, others: TransferTargets<'_>) {
     let groups = host.groups();
     join_all(groups.iter().filter(|group| group.is_leader()).map(|group| transfer_leadership(group, others))).await;
 }

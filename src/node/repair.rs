@@ -36,7 +36,7 @@ const NEW_LOG_DIR: &str = "raft.new";
 const DAMAGED_LOG_DIR: &str = "raft.damaged";
 
 /// The log of a stopped node.
-pub struct StoppedLog {
+pub(crate) struct StoppedLog {
     salvage: Salvage,
     data_dir: PathBuf,
     /// Meta's state, as far as it can be recovered from the log.
@@ -47,7 +47,7 @@ pub struct StoppedLog {
 
 /// The recovered and lost data of one group.
 #[derive(Debug, Clone, Default)]
-pub struct GroupRecovery {
+pub(crate) struct GroupRecovery {
     pub group: String,
     /// Intact entries since the last snapshot.
     pub entries: u64,
@@ -71,7 +71,7 @@ fn metrics() -> Metrics {
 
 impl StoppedLog {
     /// Locks a data directory and reads its log.
-    pub fn open(data_dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn open(data_dir: &Path) -> anyhow::Result<Self> {
         let dir = data_dir.join(RAFT_DIR);
         if !dir.join("log").is_dir() {
             bail!("{} is not a data directory: it has no log", data_dir.display());
@@ -84,27 +84,27 @@ impl StoppedLog {
         Ok(Self { salvage, data_dir, state: views.current(), meta: (machine, replayed), _lock: lock })
     }
 
-    pub fn segments(&self) -> usize {
+    pub(crate) fn segments(&self) -> usize {
         self.salvage.segments
     }
 
     /// The unreadable parts of the log.
-    pub fn damage(&self) -> &[Damage] {
+    pub(crate) fn damage(&self) -> &[Damage] {
         &self.salvage.damage
     }
 
     /// Number of nodes in the cluster.
-    pub fn nodes(&self) -> usize {
+    pub(crate) fn nodes(&self) -> usize {
         self.state.nodes.len()
     }
 
     /// Size of an incomplete write at the end of the log, caused by a crash or by corruption.
-    pub fn torn_bytes(&self) -> u64 {
+    pub(crate) fn torn_bytes(&self) -> u64 {
         self.salvage.torn_bytes
     }
 
     /// Reports the losses of each group.
-    pub fn check(&mut self) -> anyhow::Result<Vec<GroupRecovery>> {
+    pub(crate) fn check(&mut self) -> anyhow::Result<Vec<GroupRecovery>> {
         let all = self.salvage.groups();
         let outcome = |id| {
             let replayed = self.salvage.replay(id, &mut |_| Ok(()))?;
@@ -117,7 +117,7 @@ impl StoppedLog {
     }
 
     /// If the log cannot be repaired, returns the reason and the alternative.
-    pub fn repair_blocker(&self) -> Option<String> {
+    pub(crate) fn repair_blocker(&self) -> Option<String> {
         match self.nodes() {
             1 => None,
             0 => Some(format!("the cluster's metadata in the log is lost. {}", self.bucket_recovery_hint())),
@@ -126,7 +126,7 @@ impl StoppedLog {
     }
 
     /// Replaces the damaged log. Returns a report per group and the new path of the damaged log.
-    pub async fn repair(mut self) -> anyhow::Result<(Vec<GroupRecovery>, PathBuf)> {
+    pub(crate) async fn repair(mut self) -> anyhow::Result<(Vec<GroupRecovery>, PathBuf)> {
         if let Some(repair_blocker) = self.repair_blocker() {
             bail!("{repair_blocker}");
         }
@@ -247,7 +247,7 @@ fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()>
 }
 
 /// Turns a start-up error caused by log corruption into a permanent failure with advice. A restart would not help.
-pub fn explain_corruption(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
+pub(crate) fn explain_corruption(data_dir: &Path, e: anyhow::Error) -> anyhow::Error {
     let is_damage = |cause: &(dyn std::error::Error + 'static)| {
         matches!(cause.downcast_ref::<RaftError>(), Some(RaftError::Corrupt { .. }))
     };

@@ -25,7 +25,7 @@ const CHECKS_PER_LOG_LINE: u32 = 60;
 const MAX_MISSED_CHECKS: u32 = 2 * CHECKS_PER_LOG_LINE;
 
 /// Determines when a replacement node is ready.
-pub struct ReplacementNode {
+pub(super) struct ReplacementNode {
     pub me: NodeId,
     pub host: Host,
     pub meta: meta::Client,
@@ -33,14 +33,14 @@ pub struct ReplacementNode {
 
 impl ReplacementNode {
     /// Whether this node replaces one that lost its disk.
-    pub fn is_replacement(&self) -> bool {
+    pub(super) fn is_replacement(&self) -> bool {
         let state = self.meta.views.current();
         let Some(me) = state.nodes.get(&self.me) else { return false };
         state.nodes.values().any(|node| node.is_lost() && node.name == Node::lost_name(&me.name, node.id))
     }
 
     /// Reports the node as ready once no group relies on a lost disk, then idles until dropped.
-    pub async fn run(self, ready: Arc<Readiness>) {
+    pub(super) async fn run(self, ready: Arc<Readiness>) {
         let mut waiting_for: BTreeMap<GroupId, u32> =
             self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect();
         let (mut checks, mut unresponsive, mut unrecoverable) = (0, BTreeSet::new(), BTreeSet::new());

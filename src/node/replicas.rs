@@ -32,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETIRED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Reconciles this node's replicas with the placements.
-pub struct ReplicaManager {
+pub(super) struct ReplicaManager {
     pub me: NodeId,
     pub host: Host,
     pub shards: Shards,
@@ -47,7 +47,7 @@ pub struct ReplicaManager {
 
 impl ReplicaManager {
     /// Runs until dropped, which is safe at any point.
-    pub async fn run(self) {
+    pub(super) async fn run(self) {
         let mut views = self.meta.views.clone();
         loop {
             let state = views.current();
@@ -63,14 +63,14 @@ impl ReplicaManager {
 
     /// Starts the replicas stored in the local log, which needs no other node. This includes replicas now placed
     /// elsewhere, because their votes count until they leave the group.
-    pub async fn resume(&self) -> Result<(), RaftError> {
+    pub(super) async fn resume(&self) -> Result<(), RaftError> {
         let stored = self.host.stored_groups().into_iter().filter(|group| *group != META);
         futures::future::try_join_all(stored.map(|group| self.start(group, Bootstrap::Resume))).await?;
         Ok(())
     }
 
     /// Starts and removes replicas to match `state`.
-    pub async fn reconcile(&self, state: &State) -> Result<(), RaftError> {
+    pub(super) async fn reconcile(&self, state: &State) -> Result<(), RaftError> {
         let desired = self.desired(state);
         self.resume().await?;
         let mut confirmed = false;

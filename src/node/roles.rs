@@ -14,7 +14,7 @@ use crate::query::Queries;
 
 impl Components {
     /// Builds both paths and hands them to the gRPC service. Queries read blocks through `store`.
-    pub fn start_roles(
+    pub(crate) fn start_roles(
         &self,
         shards: &Shards,
         store: Arc<dyn ObjectStore>,
@@ -31,7 +31,7 @@ impl Components {
     }
 
     /// Starts tracking head memory, write rates and active series. Simulated nodes run without this.
-    pub fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
+    pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         tasks.spawn(background::monitor_heads(Arc::clone(ingest)));
         tasks.spawn(Arc::clone(&ingest.rates).poll_peers(me, views, peers));

@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Components {
     /// Starts the ruler, the notifier and the rule file loader.
-    pub fn start_rules(
+    pub(crate) fn start_rules(
         &self,
         ingest: &Arc<Ingest>,
         queries: &Arc<Queries>,
@@ -57,7 +57,7 @@ impl Components {
     }
 
     /// Builds the ruler's dependencies. `connect` builds the transports to Alertmanagers.
-    pub fn ruler_context(
+    pub(crate) fn ruler_context(
         &self,
         ingest: &Arc<Ingest>,
         querier: Arc<dyn RuleQuerier>,

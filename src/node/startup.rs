@@ -40,12 +40,12 @@ use crate::store::{self, Bucket, Tables};
 /// The id of the node that bootstraps a cluster.
 const FIRST_NODE_ID: NodeId = NodeId(1);
 /// Directory of the log and the snapshots, in the data directory.
-pub const RAFT_DIR: &str = "raft";
+pub(super) const RAFT_DIR: &str = "raft";
 /// How often a joining node logs that it is still waiting.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The bound gRPC socket and its advertised address.
-pub struct GrpcSocket {
+pub(super) struct GrpcSocket {
     listener: TcpListener,
     /// Authenticates connecting nodes.
     tls: Option<Tls>,
@@ -55,7 +55,7 @@ pub struct GrpcSocket {
 
 impl GrpcSocket {
     /// Binds the gRPC socket.
-    pub async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
+    pub(super) async fn open(config: &Config, tls: Option<Tls>) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(config.grpc).await;
         let listener = listener.with_context(|| format!("listen on {} (setting grpc)", config.grpc))?;
         let bound = listener.local_addr()?;
@@ -72,13 +72,13 @@ impl GrpcSocket {
     }
 
     /// Duplicates the socket for a temporary server that stops before the main one starts.
-    pub fn try_clone(&self) -> std::io::Result<Self> {
+    pub(super) fn try_clone(&self) -> std::io::Result<Self> {
         let listener = TcpListener::from_std(self.listener.as_fd().try_clone_to_owned()?.into())?;
         Ok(Self { listener, tls: self.tls.clone(), address: self.address.clone() })
     }
 
     /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
-    pub async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
+    pub(super) async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
         let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
         // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
         let never = std::future::pending::<()>;
@@ -93,7 +93,11 @@ impl GrpcSocket {
 
 /// Returns this node's identity, joining the configured cluster first if necessary. `None` means that this node must
 /// bootstrap a cluster.
-pub async fn identify(config: &Config, peers: &Peers, socket: &GrpcSocket) -> anyhow::Result<Option<NodeIdentity>> {
+pub(super) async fn identify(
+    config: &Config,
+    peers: &Peers,
+    socket: &GrpcSocket,
+) -> anyhow::Result<Option<NodeIdentity>> {
     let known = NodeIdentity::read(&config.data_dir)?;
     let join_list = JoinList::parse(&config.join, &socket.address);
     let provisional = match known {
@@ -133,7 +137,7 @@ pub async fn identify(config: &Config, peers: &Peers, socket: &GrpcSocket) -> an
 }
 
 /// Builds the join request that describes this node.
-pub fn request(config: &Config, address: &str) -> JoinRequest {
+pub(super) fn request(config: &Config, address: &str) -> JoinRequest {
     JoinRequest {
         name: config.node_name.clone(),
         zone: config.zone.clone(),
@@ -146,12 +150,12 @@ pub fn request(config: &Config, address: &str) -> JoinRequest {
 }
 
 /// The node's id before its log is opened.
-pub fn node_of(identity: Option<&NodeIdentity>) -> NodeId {
+pub(super) fn node_of(identity: Option<&NodeIdentity>) -> NodeId {
     identity.map_or(FIRST_NODE_ID, NodeIdentity::node)
 }
 
 /// Starts the local meta replica.
-pub async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> anyhow::Result<(Group, Views)> {
+pub(super) async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> anyhow::Result<(Group, Views)> {
     let (machine, views) = meta::MetaMachine::new();
     let replica = identity.map(NodeIdentity::meta_replica).transpose()?;
     let bootstrap = match (replica, host.stored_replica(META)) {
@@ -166,7 +170,7 @@ pub async fn start_meta(host: &Host, identity: Option<&NodeIdentity>) -> anyhow:
 }
 
 /// Bootstraps a single-node cluster with the tables already in the bucket. Does nothing if the cluster exists.
-pub async fn bootstrap_cluster(
+pub(super) async fn bootstrap_cluster(
     config: &Config,
     socket: &GrpcSocket,
     meta: &Group,
@@ -213,7 +217,7 @@ pub async fn bootstrap_cluster(
 }
 
 /// Claims the bucket, then writes the identity of a node that bootstrapped its cluster, now or in an earlier release.
-pub async fn persist_identity(
+pub(super) async fn persist_identity(
     config: &Config,
     bucket: &Bucket,
     meta: &Group,
@@ -229,12 +233,16 @@ pub async fn persist_identity(
 }
 
 /// Sets the identity that this node presents to its peers.
-pub fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
+pub(super) fn set_peer_identity(peers: &Peers, me: &NodeIdentity) {
     peers.identify(peers::Identity { cluster: me.cluster.clone(), node: me.node() });
 }
 
 /// Waits until this node appears in its local view of meta.
-pub async fn wait_until_member(meta: &meta::Client, me: &NodeIdentity, clock: &Arc<dyn Clock>) -> anyhow::Result<()> {
+pub(super) async fn wait_until_member(
+    meta: &meta::Client,
+    me: &NodeIdentity,
+    clock: &Arc<dyn Clock>,
+) -> anyhow::Result<()> {
     let mut views = meta.views.clone();
     let mut logged_at = clock.monotonic();
     loop {
@@ -261,7 +269,7 @@ pub async fn wait_until_member(meta: &meta::Client, me: &NodeIdentity, clock: &A
 /// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
 /// the removal and transfer leadership. An address announced directly is kept until meta's record of it changes: if all
 /// nodes have moved, meta's addresses are outdated.
-pub async fn sync_addresses(peers: Peers, mut views: Views) {
+pub(super) async fn sync_addresses(peers: Peers, mut views: Views) {
     let mut known = BTreeMap::new();
     loop {
         for node in views.current().nodes.values() {

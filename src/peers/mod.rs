@@ -17,7 +17,7 @@
 mod channel;
 mod compression;
 mod exchange;
-pub mod probes;
+pub(crate) mod probes;
 pub mod tls;
 
 use std::collections::HashMap;

@@ -53,7 +53,7 @@ pub(super) struct RawParseError {
 }
 
 impl RawParseError {
-    pub fn new(span: Span, message: impl Into<String>) -> Self {
+    pub(super) fn new(span: Span, message: impl Into<String>) -> Self {
         Self { span, message: message.into() }
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct Lexer<'a> {
 type LexResult = Result<Kind, RawParseError>;
 
 impl<'a> Lexer<'a> {
-    pub fn new(text: &'a str) -> Self {
+    pub(super) fn new(text: &'a str) -> Self {
         Self {
             text,
             start: 0,
@@ -45,7 +45,7 @@ impl<'a> Lexer<'a> {
     }
 
     /// Returns the next token, or [`Kind::Eof`] on every call after the end.
-    pub fn next(&mut self) -> Result<Token, RawParseError> {
+    pub(super) fn next(&mut self) -> Result<Token, RawParseError> {
         self.skip_space();
         self.start = self.pos;
         let kind = if self.in_braces {

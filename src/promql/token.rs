@@ -66,19 +66,19 @@ pub(super) enum Keyword {
 
 impl Keyword {
     /// Whether the word may be called like a function.
-    pub fn is_function(self) -> bool {
+    pub(super) fn is_function(self) -> bool {
         matches!(self, Self::Start | Self::End | Self::Step | Self::Range | Self::MinOf | Self::MaxOf)
     }
 
     /// Whether the word may be a metric's name.
-    pub fn is_metric_name(self) -> bool {
+    pub(super) fn is_metric_name(self) -> bool {
         self.is_function() || matches!(self, Self::By | Self::Without | Self::Offset | Self::Anchored | Self::Smoothed)
     }
 }
 
 impl Kind {
     /// Classifies a lower-case word; `None` for an ordinary identifier.
-    pub fn of_word(word: &str) -> Option<Self> {
+    pub(super) fn of_word(word: &str) -> Option<Self> {
         Some(match word {
             "and" => Self::Op(BinaryOp::And),
             "or" => Self::Op(BinaryOp::Or),
@@ -109,7 +109,7 @@ impl Kind {
     }
 
     /// Whether the token may be a metric's name outside of braces.
-    pub fn is_metric_name(self) -> bool {
+    pub(super) fn is_metric_name(self) -> bool {
         match self {
             Self::Identifier | Self::MetricIdentifier | Self::Aggregate(_) => true,
             Self::Op(op) => op.is_set(),
@@ -119,7 +119,7 @@ impl Kind {
     }
 
     /// Whether the token may be a label in a list of labels.
-    pub fn is_label(self) -> bool {
+    pub(super) fn is_label(self) -> bool {
         match self {
             Self::Op(op) => op.is_set() || op == BinaryOp::Atan2,
             Self::Word(_) => true,
@@ -128,7 +128,7 @@ impl Kind {
     }
 
     /// Whether an expression may begin with the token.
-    pub fn starts_expression(self) -> bool {
+    pub(super) fn starts_expression(self) -> bool {
         self.is_metric_name()
             || matches!(
                 self,
@@ -143,12 +143,12 @@ impl Kind {
 }
 
 impl Token {
-    pub fn text(self, query: &str) -> &str {
+    pub(super) fn text(self, query: &str) -> &str {
         query.get(self.span.start as usize..self.span.end as usize).unwrap_or_default()
     }
 
     /// Describes the token for an error message.
-    pub fn describe(self, query: &str) -> String {
+    pub(super) fn describe(self, query: &str) -> String {
         let text = self.text(query);
         match self.kind {
             Kind::Eof => "end of input".to_owned(),

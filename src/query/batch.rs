@@ -34,10 +34,10 @@ pub struct QueryBatch {
 }
 
 /// A query's value or error message, and its duration.
-pub type TimedResult = (Result<QueryValue, String>, Duration);
+pub(crate) type TimedResult = (Result<QueryValue, String>, Duration);
 
 /// Returns the result of a batched query, or `None` if running it alone might give a different one.
-pub fn definitive_result(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
+pub(crate) fn definitive_result(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
     match result {
         Ok(value) => Some(Ok(value)),
         Err(e @ QueryError::Eval(EvalError::Query(_) | EvalError::Duration(_))) => Some(Err(e.to_string())),

@@ -12,13 +12,13 @@ use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
 /// Epoch and flush sequence. Sequences restart with each epoch.
-pub type CommitOrder = (u64, u64);
+pub(crate) type CommitOrder = (u64, u64);
 
 /// Sequence number for head data, which was committed after all of the shard's data in blocks.
-pub const IN_HEAD: u64 = u64::MAX;
+pub(crate) const IN_HEAD: u64 = u64::MAX;
 
 /// The samples of a series in one head or block.
-pub struct SampleRun {
+pub(crate) struct SampleRun {
     /// Commit order: for equal timestamps the lower rank wins.
     pub rank: CommitOrder,
     /// Bounds of the run's timestamps.
@@ -27,7 +27,7 @@ pub struct SampleRun {
 }
 
 /// Returns one cursor over all runs.
-pub fn merge(mut pieces: Vec<SampleRun>) -> Box<dyn SampleCursor> {
+pub(crate) fn merge(mut pieces: Vec<SampleRun>) -> Box<dyn SampleCursor> {
     if pieces.len() == 1
         && let Some(only) = pieces.pop()
     {

@@ -18,33 +18,33 @@
 //!
 //! *Not here:* the language (`promql`), HTTP (`api`).
 
-pub mod active;
-pub mod batch;
+pub(crate) mod active;
+pub(crate) mod batch;
 pub mod blocks;
 pub mod budget;
 mod error;
 mod federated;
-pub mod frontend;
+pub(crate) mod frontend;
 pub mod gather;
 mod heads;
-pub mod job;
-pub mod lookup;
-pub mod merge;
-pub mod metrics;
-pub mod newest;
+pub(crate) mod job;
+pub(crate) mod lookup;
+pub(crate) mod merge;
+pub(crate) mod metrics;
+pub(crate) mod newest;
 mod partitions;
 mod permits;
-pub mod querier;
-pub mod read;
+pub(crate) mod querier;
+pub(crate) mod read;
 pub mod remote;
-pub mod results_cache;
-pub mod search;
+pub(crate) mod results_cache;
+pub(crate) mod search;
 mod selections;
-pub mod settled;
+pub(crate) mod settled;
 pub mod slow;
 pub mod source;
-pub mod statistics;
-pub mod stored;
+pub(crate) mod statistics;
+pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 

@@ -12,9 +12,9 @@
 //!
 //! *Not here:* evaluation (`query::frontend`), which samples are settled (`query::settled`).
 
-pub mod cover;
-pub mod extent;
-pub mod lru;
+pub(crate) mod cover;
+pub(crate) mod extent;
+pub(crate) mod lru;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +43,7 @@ const KEY_CAPACITY_DIVISOR: usize = 4;
 
 /// Identifies queries that can share steps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct ResultsKey {
+pub(crate) struct ResultsKey {
     pub tenant: TenantId,
     /// The query in canonical form.
     pub query: Box<str>,
@@ -62,7 +62,7 @@ impl ResultsKey {
 
 /// A cacheable range query.
 #[derive(Debug)]
-pub struct CacheRequest {
+pub(crate) struct CacheRequest {
     pub key: ResultsKey,
     /// The query as the client wrote it.
     pub text: Arc<str>,
@@ -93,22 +93,22 @@ struct CachedExtents {
     extents: Vec<Arc<Extent>>,
 }
 
-pub struct ResultsCache {
+pub(crate) struct ResultsCache {
     cached: Mutex<Lru<ResultsKey, Arc<CachedExtents>>>,
     metrics: Metrics,
 }
 
 /// Evaluates the query over a sub-range.
-pub type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> + 'a;
+pub(crate) type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> + 'a;
 
 impl ResultsCache {
     /// An empty cache for `capacity` bytes.
-    pub fn new(capacity: usize, metrics: Metrics) -> Self {
+    pub(crate) fn new(capacity: usize, metrics: Metrics) -> Self {
         Self { cached: Mutex::new(Lru::new(capacity)), metrics }
     }
 
     /// Runs a query: evaluates the missing steps and caches the settled ones. `settled` must have been read beforehand.
-    pub fn get_or_evaluate(
+    pub(crate) fn get_or_evaluate(
         &self,
         request: &CacheRequest,
         settled: Settled,

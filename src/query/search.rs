@@ -14,7 +14,7 @@ use crate::error::Error;
 
 /// How a name is compared with a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Algorithm {
+pub(crate) enum Algorithm {
     /// All characters of the term occur in order; consecutive matches raise the score and gaps lower it.
     Subsequence,
     /// Substring match, or Jaro-Winkler similarity.
@@ -23,7 +23,7 @@ pub enum Algorithm {
 
 /// Sort order of the results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
+pub(crate) enum Order {
     /// Ascending by name.
     Ascending,
     /// Descending by name.
@@ -33,7 +33,7 @@ pub enum Order {
 }
 
 #[derive(Debug, Clone)]
-pub struct Search {
+pub(crate) struct Search {
     /// Alternative terms; an empty list matches every name.
     pub terms: Vec<String>,
     pub algorithm: Algorithm,
@@ -44,14 +44,14 @@ pub struct Search {
 
 /// A matching name and its score.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Hit {
+pub(crate) struct Hit {
     pub name: String,
     pub score: f64,
 }
 
 impl Search {
     /// Returns the first `limit` matches and whether there are more. Checks `budget` for cancellation between names.
-    pub fn pick(
+    pub(crate) fn pick(
         &self,
         names: BTreeSet<String>,
         order: Order,

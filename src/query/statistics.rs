@@ -23,7 +23,7 @@ use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 use crate::store::catalog::snapshot::Block;
 
 /// A name and its count.
-pub type NamedCount = (String, u64);
+pub(crate) type NamedCount = (String, u64);
 
 /// Head statistics of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Statistics {
 }
 
 /// Values of one label name, with the number of series of each.
-pub type LabelValueCounts = HashMap<String, u64, FixedState>;
+pub(crate) type LabelValueCounts = HashMap<String, u64, FixedState>;
 
 /// Series counts by label name and value.
 #[derive(Debug, Default)]
@@ -140,7 +140,7 @@ fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out:
 }
 
 /// Returns the `top` entries by descending count, then by name.
-pub fn highest<K: Ord>(all: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
+pub(crate) fn highest<K: Ord>(all: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
     let mut heap = BinaryHeap::with_capacity(top + 1);
     for (key, n) in all {
         // The heap pops the lowest count first.

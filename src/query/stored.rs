@@ -23,7 +23,7 @@ use crate::promql::source::SelectRequest;
 const MAX_EXACT_SELECTORS: usize = 10;
 
 /// Reads heads and tables.
-pub struct StoredReader {
+pub(crate) struct StoredReader {
     pub querier: Arc<Querier>,
     /// The budget of all queries of the node.
     pub node: Arc<NodeBudget>,

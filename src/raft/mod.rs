@@ -41,7 +41,7 @@ mod salvage;
 mod segment;
 mod snapshot;
 mod snapshot_sender;
-pub mod state_machine;
+pub(crate) mod state_machine;
 mod store;
 mod summary;
 mod throttle;
@@ -65,4 +65,5 @@ pub use state_machine::{SnapshotWriter, StateMachine};
 pub use summary::{GroupSummary, read_log};
 pub use transport::{Router, SimulatedTransport};
 pub use types::{GroupId, GroupKind, Peer, ReplicaId};
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) use wire::{Candidacy, leader_of, vote_of};

@@ -101,7 +101,7 @@ pub struct Peer {
 
 /// An entry's payload, opaque to everything but the state machine.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Command(pub Bytes);
+pub(crate) struct Command(pub Bytes);
 
 impl fmt::Debug for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -36,9 +36,11 @@ pub(crate) enum RaftResponse {
 }
 
 /// A term and its candidate or leader.
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) type Candidacy = (u64, u64);
 
 /// The leader that sent an append request; for observers of the traffic.
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) fn leader_of(raft_request: &Bytes) -> Option<Candidacy> {
     match RaftRequest::decode(raft_request)? {
         RaftRequest::Append(rpc) => Some((rpc.vote.leader_id.term, rpc.vote.leader_id.node_id)),
@@ -47,6 +49,7 @@ pub(crate) fn leader_of(raft_request: &Bytes) -> Option<Candidacy> {
 }
 
 /// For a vote request and its response: the responder's vote, and whether it granted this request.
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) fn vote_of(raft_request: &Bytes, reply: &Bytes) -> Option<(Candidacy, bool)> {
     match (RaftRequest::decode(raft_request)?, RaftResponse::decode(reply)?) {
         (RaftRequest::Vote(_), RaftResponse::Vote(vote)) => {

@@ -17,11 +17,11 @@ use crate::model::{Labels, METRIC_NAME};
 use crate::promql::exec::column::Sample;
 
 /// Label that names an alert.
-pub const ALERT_NAME: &str = "alertname";
+pub(crate) const ALERT_NAME: &str = "alertname";
 /// Metric that lists the active alerts.
-pub const ALERTS: &str = "ALERTS";
+pub(crate) const ALERTS: &str = "ALERTS";
 /// Metric whose value is the time an alert became active.
-pub const ALERTS_FOR_STATE: &str = "ALERTS_FOR_STATE";
+pub(crate) const ALERTS_FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// How long a resolved alert is retained, in case an Alertmanager missed the resolution.
 const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 
@@ -87,7 +87,7 @@ impl AlertTimes {
 }
 
 /// The alerts of a rule, by their labels.
-pub type Alerts = BTreeMap<Labels, AlertTimes>;
+pub(crate) type Alerts = BTreeMap<Labels, AlertTimes>;
 
 /// The rule settings that control state changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -102,7 +102,12 @@ pub struct AlertTiming {
 
 /// Updates `alerts` for an evaluation at `now` that found `present`. If the limit is exceeded, all alerts are dropped
 /// without being resolved, as in Prometheus.
-pub fn advance(alerts: &mut Alerts, present: &BTreeSet<Labels>, now: i64, timing: AlertTiming) -> Result<(), String> {
+pub(crate) fn advance(
+    alerts: &mut Alerts,
+    present: &BTreeSet<Labels>,
+    now: i64,
+    timing: AlertTiming,
+) -> Result<(), String> {
     for labels in present {
         let begun = AlertTimes { active_at: now, ..AlertTimes::default() };
         let alert = alerts.entry(labels.clone()).or_insert(begun);
@@ -140,7 +145,7 @@ fn update_absent(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool 
 
 /// The `ALERTS` and `ALERTS_FOR_STATE` series of a rule. `rule_labels` are unexpanded: as in Prometheus, a label whose
 /// template expands to an empty string shows the template's source here.
-pub fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: &Alerts) -> Vec<RuleSample> {
+pub(crate) fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, alerts: &Alerts) -> Vec<RuleSample> {
     let mut series = Vec::new();
     for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.is_active()) {
         let mut builder = Labels::from_pairs(rule_labels).to_builder();

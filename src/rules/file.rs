@@ -74,7 +74,7 @@ impl Rule {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct FileOptions {
+pub(crate) struct FileOptions {
     /// Ignores unknown fields instead of reporting them.
     pub ignores_unknown: bool,
     /// Accepts Mimir's additional fields.
@@ -85,7 +85,7 @@ pub struct FileOptions {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RuleFile {
+pub(crate) struct RuleFile {
     /// The file's `namespace` field, if present.
     pub namespace: Option<String>,
     /// In the order of the file.
@@ -113,7 +113,7 @@ const PROMETHEUS_FIELD_COUNT: usize = 6;
 const RULE_FIELDS: [&str; 7] = ["record", "alert", "expr", "for", "keep_firing_for", "labels", "annotations"];
 
 /// Parses a rule file. An error has one line per problem.
-pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
+pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     let (root, has_more_documents) = yaml::parse(text)?;
     let Some(root) = root else { return Ok(RuleFile { has_more_documents, ..RuleFile::default() }) };
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
@@ -148,7 +148,7 @@ pub fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
 }
 
 /// Parses a single group in the format of the configuration API.
-pub fn read_group(text: &str, options: FileOptions) -> Result<Group, String> {
+pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<Group, String> {
     let (root, _) = yaml::parse(text)?;
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     let mut validator = RuleValidator { options, errors: Vec::new() };

@@ -13,12 +13,12 @@
 //!
 //! *Not here:* query execution (`promql`), group ownership and decisions (`alerting`).
 
-pub mod alert;
-pub mod compiled;
-pub mod file;
-pub mod result;
-pub mod schedule;
-pub mod serialize;
-pub mod template;
-pub mod unit_test;
-pub mod yaml;
+pub(crate) mod alert;
+pub(crate) mod compiled;
+pub(crate) mod file;
+pub(crate) mod result;
+pub(crate) mod schedule;
+pub(crate) mod serialize;
+pub(crate) mod template;
+pub(crate) mod unit_test;
+pub(crate) mod yaml;

@@ -18,7 +18,7 @@ pub struct RuleSample {
 }
 
 /// Extracts the samples of a vector or scalar. Other result types fail with Prometheus's error message.
-pub fn rule_samples(value: QueryValue) -> Result<Vec<RuleSample>, String> {
+pub(crate) fn rule_samples(value: QueryValue) -> Result<Vec<RuleSample>, String> {
     match value {
         QueryValue::Vector(samples) => {
             Ok(samples.into_iter().map(|one| RuleSample { labels: one.labels, value: one.sample }).collect())
@@ -29,7 +29,7 @@ pub fn rule_samples(value: QueryValue) -> Result<Vec<RuleSample>, String> {
 }
 
 /// Converts a sample to a template value.
-pub fn template_value(value: &column::Sample) -> Value {
+pub(crate) fn template_value(value: &column::Sample) -> Value {
     match value {
         column::Sample::Float(v) => Value::Float(*v),
         column::Sample::Histogram(h) => Value::Histogram(histogram::text(h).into()),
@@ -37,7 +37,7 @@ pub fn template_value(value: &column::Sample) -> Value {
 }
 
 /// Converts a query result for the `query` template function.
-pub fn to_template_result(value: QueryValue) -> TemplateQueryResult {
+pub(crate) fn to_template_result(value: QueryValue) -> TemplateQueryResult {
     let sample = |one: RuleSample| {
         let labels = string_map(one.labels.iter());
         Arc::new(Sample { labels, value: template_value(&one.value) })

@@ -71,7 +71,7 @@ impl SlotGrid {
 }
 
 /// Splits a group into steps. A new step starts at each rule that reads a result of the current step.
-pub fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
+pub(crate) fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
     let (mut steps, mut begin) = (Vec::new(), 0);
     for (at, rule) in rules.iter().enumerate().skip(1) {
         if depends_on(&rule.query, &rules[begin..at]) {

@@ -11,7 +11,7 @@ use crate::model::time::format_duration_ms;
 
 /// A serialisable rule group. Unset fields are omitted.
 #[derive(Debug, Serialize)]
-pub struct SerializedGroup<'a> {
+pub(crate) struct SerializedGroup<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     interval: Option<String>,

@@ -46,7 +46,7 @@ use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
 
 /// The unit of caching.
-pub const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
+pub(crate) const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
 /// Maximum parts per request (4 MiB).
 const MAX_PARTS_PER_FETCH: u64 = 64;
 /// Largest gap, in parts, that is fetched to avoid a separate request.

@@ -31,14 +31,14 @@ const COOLDOWN: Duration = Duration::from_secs(2);
 /// The bucket is temporarily unreadable.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("bucket {url} cannot be read now: {reason}")]
-pub struct BucketUnavailable {
+pub(crate) struct BucketUnavailable {
     url: Arc<str>,
     reason: String,
 }
 
 impl BucketUnavailable {
     /// Finds this error in the source chain of `e`.
-    pub fn find_in<'e>(e: &'e (dyn std::error::Error + 'static)) -> Option<&'e Self> {
+    pub(crate) fn find_in<'e>(e: &'e (dyn std::error::Error + 'static)) -> Option<&'e Self> {
         std::iter::successors(Some(e), |e| e.source()).find_map(|e| e.downcast_ref())
     }
 }

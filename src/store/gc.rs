@@ -33,15 +33,12 @@ use super::layout::{self, BlockOrigin, DataFile, LogFile, TableDir};
 use super::metrics::Metrics;
 use crate::model::Epoch;
 
-/// Minimum age of an orphan before deletion: twice the maximum delay between an upload and its commit.
-pub const GRACE: Duration = Duration::from_secs(24 * 3600);
-
 /// Failed deletions tolerated per table. After one more, the remaining files wait for the next sweep.
 const MAX_DELETE_FAILURES: u32 = 10;
 
 /// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SweepStats {
+pub(crate) struct SweepStats {
     /// Files that were removed.
     pub removed: u64,
     /// Orphans that cannot be deleted yet.
@@ -51,7 +48,7 @@ pub struct SweepStats {
 }
 
 /// A table's candidates for deletion, listed before its snapshot is taken.
-pub struct SweepCandidates {
+pub(crate) struct SweepCandidates {
     dir: TableDir,
     objects: Vec<(ObjectMeta, DataFile, BlockOrigin)>,
     checkpoints: Vec<(Path, u64)>,
@@ -61,7 +58,7 @@ pub struct SweepCandidates {
 }
 
 /// Step one: lists a table's data files and checkpoints that are older than `grace` at `now_ms`.
-pub async fn candidates(
+pub(crate) async fn candidates(
     bucket: &Bucket,
     dir: &TableDir,
     now_ms: i64,
@@ -95,7 +92,7 @@ pub async fn candidates(
 }
 
 /// Meta's progress of flushes and compactions, which determines whether an unlisted file can still be committed.
-pub struct DecidedFlushes<'a> {
+pub(crate) struct DecidedFlushes<'a> {
     /// Last committed sequence number per transaction id.
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
@@ -104,7 +101,7 @@ pub struct DecidedFlushes<'a> {
 
 /// Step two: deletes the candidates that `snapshot` does not list. `decided` must come from a view of meta taken after
 /// step one, and `snapshot` must be at least as new as that view.
-pub async fn sweep(
+pub(crate) async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,
     candidates: SweepCandidates,

@@ -18,20 +18,21 @@
 //!
 //! *Not here:* ordering commits (`meta`), the contents of data files (`block`).
 
-pub mod bucket;
-pub mod cache;
+pub(crate) mod bucket;
+pub(crate) mod cache;
 pub mod catalog;
 mod clock;
 pub mod error;
-pub mod fail_fast;
+pub(crate) mod fail_fast;
+#[cfg(any(test, feature = "testkit"))]
 pub mod faulty;
-pub mod fetch_stats;
-pub mod gc;
+pub(crate) mod fetch_stats;
+pub(crate) mod gc;
 pub mod layout;
-pub mod metrics;
+pub(crate) mod metrics;
 mod mounted;
 mod owner;
-pub mod staged;
+pub(crate) mod staged;
 
 pub use bucket::{Bucket, ConditionalPut};
 pub use cache::{CacheConfig, CachedStore};

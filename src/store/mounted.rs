@@ -23,7 +23,7 @@ use object_store::{
 use super::layout;
 
 #[derive(Debug)]
-pub struct MountedStore {
+pub(super) struct MountedStore {
     inner: LocalFileSystem,
     owner_file: PathBuf,
     /// Whether the owner file has been seen.
@@ -32,7 +32,7 @@ pub struct MountedStore {
 
 impl MountedStore {
     /// Wraps `inner`, which must be rooted at `dir`.
-    pub fn new(inner: LocalFileSystem, dir: &FsPath) -> Self {
+    pub(super) fn new(inner: LocalFileSystem, dir: &FsPath) -> Self {
         Self { inner, owner_file: dir.join(layout::OWNER), owner_seen: Arc::default() }
     }
 

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use super::layout;
 
 #[derive(Debug, Default)]
-pub struct Removed {
+pub(crate) struct Removed {
     /// Number of staging files deleted.
     pub files: u64,
     /// The last path that could not be inspected or deleted, with its error.
@@ -19,7 +19,7 @@ pub struct Removed {
 }
 
 /// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
-pub fn remove(bucket: &Path, before_ms: i64) -> Removed {
+pub(crate) fn remove(bucket: &Path, before_ms: i64) -> Removed {
     let (mut removed, mut pending) = (Removed::default(), vec![bucket.join(layout::TABLES)]);
     while let Some(dir) = pending.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());

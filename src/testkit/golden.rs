@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 /// Like [`golden`], for several records in one file, each prefixed with its 4-byte length.
-pub fn golden_list(name: &str, current: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
+pub(crate) fn golden_list(name: &str, current: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
     let mut all = Vec::new();
     for record in current.iter().map(AsRef::as_ref) {
         all.extend_from_slice(&(record.len() as u32).to_le_bytes());
@@ -22,7 +22,7 @@ pub fn golden_list(name: &str, current: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes
 
 /// Returns the file `name` in `tests/golden` and asserts that it equals `current`, the output of the current code.
 /// `METROLITH_GOLDEN=write` creates a missing file.
-pub fn golden(name: &str, current: &[u8]) -> Vec<u8> {
+pub(crate) fn golden(name: &str, current: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if !path.exists() && std::env::var("METROLITH_GOLDEN").as_deref() == Ok("write") {
         std::fs::write(&path, current).unwrap_or_else(|e| panic!("{}: {e}", path.display()));

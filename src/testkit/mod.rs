@@ -10,7 +10,8 @@
 //! - `sim` runs a cluster under faults and checks invariants.
 //! - `golden` compares encodings with those of released versions.
 
-pub mod golden;
+#[cfg(test)]
+pub(crate) mod golden;
 pub mod reference;
 pub mod script;
 pub mod sim;

@@ -53,7 +53,7 @@ fn has(page: &str, name: &str) -> bool {
 }
 
 /// Fails for alerts and panels over metrics that a node does not have.
-pub fn assert_has_metrics(page: &str) {
+pub(crate) fn assert_has_metrics(page: &str) {
     let used: BTreeSet<String> = expressions().iter().flat_map(|e| metrics_of(e)).collect();
     assert!(used.len() > 10, "{used:?}");
     let missing: Vec<&String> =

@@ -11,10 +11,10 @@ use super::questions::{Mark, QueryModes};
 use crate::support::http::ErrorResponse;
 
 /// The `data` of a response, or its error.
-pub type ApiResult = Result<Value, ErrorResponse>;
+pub(crate) type ApiResult = Result<Value, ErrorResponse>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueryMode {
+pub(crate) enum QueryMode {
     Instant,
     Range,
 }
@@ -23,7 +23,7 @@ pub enum QueryMode {
 const ERROR_PREFIX: &str = "invalid parameter \"query\": ";
 
 /// Describes how a pair of responses violates its mark, if it does.
-pub fn check_responses(mark: &Mark, mode: QueryMode, ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
+pub(crate) fn check_responses(mark: &Mark, mode: QueryMode, ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let theirs = &match theirs {
         Err(refusal) if mode == QueryMode::Range && refusal.kind == "bad_data" => {
             Err(ErrorResponse { text: format!("{ERROR_PREFIX}{}", refusal.text), ..refusal.clone() })

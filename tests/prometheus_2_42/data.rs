@@ -6,13 +6,13 @@
 use crate::support::writer::{Point, Row};
 
 /// The time of instant queries, 2024-02-29T23:58:30Z, in milliseconds.
-pub const NOW: i64 = 1_709_251_110_000;
+pub(crate) const NOW: i64 = 1_709_251_110_000;
 /// The first step of range queries.
-pub const START: i64 = NOW - 1_500_000;
+pub(crate) const START: i64 = NOW - 1_500_000;
 /// The last step of range queries: after the newest sample, and in March.
-pub const END: i64 = NOW + 480_000;
+pub(crate) const END: i64 = NOW + 480_000;
 /// The step of range queries, in milliseconds.
-pub const STEP: i64 = 60_000;
+pub(crate) const STEP: i64 = 60_000;
 
 const INTERVAL: i64 = 15_000;
 const PHASE: i64 = 7_250;
@@ -21,7 +21,7 @@ const SCRAPES: std::ops::Range<i64> = -160..9;
 /// A stale marker.
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 
-pub fn series() -> Vec<Row<'static>> {
+pub(crate) fn series() -> Vec<Row<'static>> {
     let mut all = SeriesBuilder(Vec::new());
     all.counters();
     all.gauges();

@@ -3,6 +3,6 @@
 //! *Invariants:* each query in `scrapes.txt` and `synthetic.txt` has a mark that states how closely the results must
 //! match. A mark that names a difference in `docs/prometheus.md` requires them to differ.
 
-pub mod compare;
-pub mod data;
-pub mod questions;
+pub(crate) mod compare;
+pub(crate) mod data;
+pub(crate) mod questions;

@@ -9,7 +9,7 @@ use crate::support::root;
 
 /// How closely the two results of a query must match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Mark {
+pub(crate) enum Mark {
     /// `exact`: equal to the last digit.
     Exact,
     /// `ordered`: like `exact`, and instant results have the same order.
@@ -26,20 +26,20 @@ pub enum Mark {
 
 /// The query modes in which a difference occurs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueryModes {
+pub(crate) enum QueryModes {
     Both,
     Instant,
     Range,
 }
 
 #[derive(Debug, Clone)]
-pub struct MarkedQuery {
+pub(crate) struct MarkedQuery {
     pub query: String,
     pub mark: Mark,
 }
 
 /// Reads the queries in `tests/prometheus_2_42/<file>`.
-pub fn read(file: &str) -> Vec<MarkedQuery> {
+pub(crate) fn read(file: &str) -> Vec<MarkedQuery> {
     let path = root().join("tests/prometheus_2_42").join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, l)| !l.is_empty() && !l.starts_with('#'));
@@ -74,7 +74,7 @@ fn question(line: &str) -> Option<MarkedQuery> {
 }
 
 /// Names of the differences that `docs/prometheus.md` explains: its headings in backquotes.
-pub fn explained() -> BTreeSet<String> {
+pub(crate) fn explained() -> BTreeSet<String> {
     let text = std::fs::read_to_string(root().join("docs/prometheus.md")).unwrap();
     let named = |line: &str| Some(line.strip_prefix("### `")?.split_once('`')?.0.to_owned());
     text.lines().filter_map(named).collect()

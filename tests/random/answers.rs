@@ -11,10 +11,10 @@ use metrolith::promql::exec::error::Error;
 use metrolith::promql::exec::result::{InstantSample, QueryResult, QueryValue};
 use metrolith::promql::histogram::compacted;
 
-pub type EvalResult = Result<QueryResult, Error>;
+pub(crate) type EvalResult = Result<QueryResult, Error>;
 
 /// Describes the difference, if any. With `ordered`, the order of an instant vector is significant.
-pub fn difference(query: &str, ordered: bool, want: &EvalResult, got: &EvalResult) -> Option<String> {
+pub(crate) fn difference(query: &str, ordered: bool, want: &EvalResult, got: &EvalResult) -> Option<String> {
     match (want, got) {
         (Err(want), Err(got)) => {
             let (a, b) = (error_text(want), error_text(got));

@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 /// The scrape interval in milliseconds.
-pub const SCRAPE: i64 = 15_000;
+pub(crate) const SCRAPE: i64 = 15_000;
 /// The maximum number of samples per series: ten minutes.
 const SAMPLES: usize = 40;
 
@@ -29,7 +29,7 @@ enum Cell {
 }
 
 #[derive(Debug, Clone)]
-pub struct RandomSeries {
+pub(crate) struct RandomSeries {
     labels: Vec<(&'static str, &'static str)>,
     cells: Vec<Cell>,
     /// The offset of the samples from the scrape grid, in milliseconds.
@@ -40,11 +40,11 @@ pub struct RandomSeries {
 }
 
 #[derive(Debug, Clone)]
-pub struct RandomData(pub Vec<RandomSeries>);
+pub(crate) struct RandomData(pub Vec<RandomSeries>);
 
 impl RandomData {
     /// Loads the series into memory. Of two with the same labels, the first wins.
-    pub fn source(&self) -> MemorySource {
+    pub(crate) fn source(&self) -> MemorySource {
         let mut source = MemorySource::new();
         let mut seen = Vec::new();
         for series in &self.0 {
@@ -81,7 +81,7 @@ fn times(h: &Histogram, n: f64) -> Histogram {
     }
 }
 
-pub fn data() -> impl Strategy<Value = RandomData> {
+pub(crate) fn data() -> impl Strategy<Value = RandomData> {
     vec(series(), 1..9).prop_map(RandomData)
 }
 

@@ -1,5 +1,5 @@
 //! Random queries and data, and the comparison of two evaluators' results.
 
-pub mod answers;
-pub mod data;
-pub mod query;
+pub(crate) mod answers;
+pub(crate) mod data;
+pub(crate) mod query;

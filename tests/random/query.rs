@@ -12,7 +12,7 @@ use proptest::sample::select;
 type Text = BoxedStrategy<String>;
 
 /// Generates a query, usually an instant vector.
-pub fn query() -> Text {
+pub(crate) fn query() -> Text {
     let vector = vector(3);
     prop_oneof![
         16 => vector.clone(),

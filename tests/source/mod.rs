@@ -5,12 +5,12 @@
 use std::path::{Path, PathBuf};
 
 /// Root of the repository.
-pub fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// One file below `src/`.
-pub struct Source {
+pub(crate) struct Source {
     /// Path below the repository, with `/`.
     pub path: String,
     pub text: String,
@@ -27,12 +27,12 @@ impl Source {
     }
 
     /// Whether the file holds nothing but tests.
-    pub fn is_test_file(&self) -> bool {
+    pub(crate) fn is_test_file(&self) -> bool {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
 
     /// Number of lines before the inline tests (all of them where there are none, none in a test file).
-    pub fn lines_before_tests(&self) -> usize {
+    pub(crate) fn lines_before_tests(&self) -> usize {
         if self.is_test_file() {
             return 0;
         }
@@ -48,14 +48,14 @@ impl Source {
     }
 
     /// Modules from the crate's root to this file: `src/raft/log.rs` is `["raft", "log"]`.
-    pub fn module(&self) -> Vec<&str> {
+    pub(crate) fn module(&self) -> Vec<&str> {
         let inside = self.path.strip_prefix("src/").unwrap().strip_suffix(".rs").unwrap();
         inside.split('/').filter(|part| *part != "mod").collect()
     }
 }
 
 /// All files below `src/`, sorted.
-pub fn all() -> Vec<Source> {
+pub(crate) fn all() -> Vec<Source> {
     let mut paths = Vec::new();
     walk(&root().join("src"), "rs", &mut paths);
     paths.sort();
@@ -63,7 +63,7 @@ pub fn all() -> Vec<Source> {
 }
 
 /// Adds all files below `dir` whose name ends in `.ext`.
-pub fn walk(dir: &Path, ext: &str, out: &mut Vec<PathBuf>) {
+pub(crate) fn walk(dir: &Path, ext: &str, out: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
@@ -75,7 +75,7 @@ pub fn walk(dir: &Path, ext: &str, out: &mut Vec<PathBuf>) {
 }
 
 /// Blanks comments and the insides of string and character literals, keeping every newline.
-pub fn code_of(text: &str) -> String {
+pub(crate) fn code_of(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());
     let mut at = 0;

@@ -15,7 +15,7 @@ use super::until;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A cluster and all its nodes, running or stopped, numbered from 0.
-pub struct Cluster {
+pub(crate) struct Cluster {
     dir: PathBuf,
     flags: Vec<(String, String)>,
     setups: Vec<Setup>,
@@ -24,7 +24,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts `n` nodes and waits for the cluster to converge.
-    pub async fn start(dir: &Path, n: usize, flags: &[(&str, &str)]) -> Self {
+    pub(crate) async fn start(dir: &Path, n: usize, flags: &[(&str, &str)]) -> Self {
         let flags = flags.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
         let mut this = Self { dir: dir.to_owned(), flags, setups: Vec::new(), nodes: Vec::new() };
         for _ in 0..n {
@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     /// Adds a node and returns its number.
-    pub async fn add(&mut self) -> usize {
+    pub(crate) async fn add(&mut self) -> usize {
         let n = self.setups.len();
         let dir = self.dir.join(format!("n{n}"));
         std::fs::create_dir_all(&dir).unwrap();
@@ -54,36 +54,36 @@ impl Cluster {
     }
 
     /// Returns node `n`, which must be running.
-    pub fn node(&mut self, n: usize) -> &mut Node {
+    pub(crate) fn node(&mut self, n: usize) -> &mut Node {
         self.nodes[n].as_mut().unwrap()
     }
 
     /// Returns the numbers of the running nodes.
-    pub fn running(&self) -> Vec<usize> {
+    pub(crate) fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|n| self.nodes[*n].is_some()).collect()
     }
 
     /// Returns a client for every node, running or not.
-    pub fn apis(&self) -> Vec<Api> {
+    pub(crate) fn apis(&self) -> Vec<Api> {
         self.setups.iter().map(Setup::api).collect()
     }
 
-    pub fn kill9(&mut self, n: usize) {
+    pub(crate) fn kill9(&mut self, n: usize) {
         self.nodes[n].take().unwrap().program.kill9();
     }
 
     /// Stops a node gracefully.
-    pub async fn stop(&mut self, n: usize) {
+    pub(crate) async fn stop(&mut self, n: usize) {
         self.nodes[n].take().unwrap().stop().await;
     }
 
     /// Restarts a stopped node with its existing data.
-    pub async fn restart(&mut self, n: usize) {
+    pub(crate) async fn restart(&mut self, n: usize) {
         self.nodes[n] = Some(self.setups[n].start().await);
     }
 
     /// Restarts stopped nodes concurrently.
-    pub async fn restart_all(&mut self, which: &[usize]) {
+    pub(crate) async fn restart_all(&mut self, which: &[usize]) {
         let started = futures::future::join_all(which.iter().map(|n| self.setups[*n].start())).await;
         for (n, node) in which.iter().zip(started) {
             self.nodes[*n] = Some(node);
@@ -91,7 +91,7 @@ impl Cluster {
     }
 
     /// Assigns new gRPC addresses to all nodes, which must be stopped.
-    pub fn move_all(&mut self) {
+    pub(crate) fn move_all(&mut self) {
         self.setups = std::mem::take(&mut self.setups).into_iter().map(Setup::moved).collect();
         let addresses: Vec<String> = self.setups.iter().map(Setup::grpc).collect();
         let with_join = |setup: Setup| setup.flag("join", &addresses.join(","));
@@ -99,30 +99,30 @@ impl Cluster {
     }
 
     /// Sets a flag of a stopped node.
-    pub fn set(&mut self, n: usize, name: &str, value: &str) {
+    pub(crate) fn set(&mut self, n: usize, name: &str, value: &str) {
         let setup = self.setups.remove(n).flag(name, value);
         self.setups.insert(n, setup);
     }
 
-    pub fn setup(&self, n: usize) -> &Setup {
+    pub(crate) fn setup(&self, n: usize) -> &Setup {
         &self.setups[n]
     }
 
     /// Stops all nodes gracefully.
-    pub async fn stop_all(mut self) {
+    pub(crate) async fn stop_all(mut self) {
         let ended = self.nodes.iter_mut().filter_map(Option::take).map(Node::stop);
         futures::future::join_all(ended).await;
     }
 
     /// Returns the cluster status from the first running node.
-    pub async fn status(&self) -> Option<Value> {
+    pub(crate) async fn status(&self) -> Option<Value> {
         let first = self.nodes.iter().flatten().next()?;
         let (status, text) = first.api.get("/api/v1/cluster").await.ok()?;
         (status == 200).then(|| serde_json::from_str::<Value>(&text).unwrap()["data"].take())
     }
 
     /// Waits until every group's members match its placement, with as many replicas as the running nodes allow.
-    pub async fn wait_until_converged(&self) {
+    pub(crate) async fn wait_until_converged(&self) {
         let reason = std::sync::Mutex::new(String::new());
         let converged = until_or("the cluster to converge", CONVERGE_TIMEOUT, || async {
             let status = self.status().await?;

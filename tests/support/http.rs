@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// An error response of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ErrorResponse {
+pub(crate) struct ErrorResponse {
     pub status: u16,
     /// The `errorType` field.
     pub kind: String,
@@ -18,32 +18,32 @@ pub struct ErrorResponse {
 
 /// A client for one server.
 #[derive(Clone)]
-pub struct Api {
+pub(crate) struct Api {
     /// The base URL, without a path.
     pub url: String,
     client: reqwest::Client,
 }
 
 impl Api {
-    pub fn new(url: &str) -> Self {
+    pub(crate) fn new(url: &str) -> Self {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
         Self { url: url.to_owned(), client }
     }
 
     /// Returns a client for the same server that does not request compression.
-    pub fn plain(&self) -> Self {
+    pub(crate) fn plain(&self) -> Self {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();
         let client = client.no_gzip().no_deflate().no_zstd().build().unwrap();
         Self { url: self.url.clone(), client }
     }
 
     /// Runs an instant query; returns its `result` or the error message.
-    pub async fn instant(&self, query: &str, time_ms: i64) -> Result<Value, String> {
+    pub(crate) async fn instant(&self, query: &str, time_ms: i64) -> Result<Value, String> {
         Self::result(self.data_at(query, time_ms).await?)
     }
 
     /// Runs a range query; returns its `result` or the error message.
-    pub async fn range(&self, query: &str, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Value, String> {
+    pub(crate) async fn range(&self, query: &str, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Value, String> {
         Self::result(self.data_over(query, start_ms, end_ms, step_ms).await?)
     }
 
@@ -55,12 +55,12 @@ impl Api {
     }
 
     /// Runs an instant query; returns its `data` or the API error. The outer error is a transport failure.
-    pub async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, ErrorResponse>, String> {
+    pub(crate) async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, ErrorResponse>, String> {
         self.post_query("query", &[("query", query), ("time", &seconds(time_ms))]).await
     }
 
     /// Like `data_at`, for a range query.
-    pub async fn data_over(
+    pub(crate) async fn data_over(
         &self,
         query: &str,
         start_ms: i64,
@@ -84,7 +84,12 @@ impl Api {
     }
 
     /// Returns the response's status and body.
-    pub async fn post(&self, path: &str, headers: &[(&str, &str)], body: Vec<u8>) -> Result<(u16, String), String> {
+    pub(crate) async fn post(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Vec<u8>,
+    ) -> Result<(u16, String), String> {
         let mut post = self.client.post(format!("{}{path}", self.url)).body(body);
         for (name, value) in headers {
             post = post.header(*name, *value);
@@ -95,7 +100,7 @@ impl Api {
     }
 
     /// Returns the response's status and body.
-    pub async fn get(&self, path: &str) -> Result<(u16, String), String> {
+    pub(crate) async fn get(&self, path: &str) -> Result<(u16, String), String> {
         let response =
             self.client.get(format!("{}{path}", self.url)).send().await.map_err(|e| format!("{path}: {e:?}"))?;
         let status = response.status().as_u16();
@@ -103,7 +108,7 @@ impl Api {
     }
 
     /// Compacts all days and returns the number of merged blocks.
-    pub async fn compact(&self) -> u64 {
+    pub(crate) async fn compact(&self) -> u64 {
         let (status, text) = self.post("/api/v1/admin/compact", &[], Vec::new()).await.unwrap();
         let response: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact: {status} {text}: {e}"));
         assert_eq!((status, &response["data"]["failed"]), (200, &Value::from(0)), "{text}");
@@ -111,7 +116,7 @@ impl Api {
     }
 
     /// Closes all windows and waits until they are in the bucket.
-    pub async fn flush(&self) {
+    pub(crate) async fn flush(&self) {
         let (status, text) = self.post("/api/v1/admin/flush", &[], Vec::new()).await.unwrap();
         assert!((200..300).contains(&status), "flush returned {status}: {text}");
     }
@@ -122,7 +127,7 @@ fn seconds(ms: i64) -> String {
 }
 
 /// Rows of a vector or matrix in an order that does not depend on the server.
-pub fn sorted(result: &Value) -> Vec<Value> {
+pub(crate) fn sorted(result: &Value) -> Vec<Value> {
     let mut rows = result.as_array().cloned().unwrap_or_else(|| vec![result.clone()]);
     rows.sort_by_key(|row| {
         let mut labels: Vec<String> =

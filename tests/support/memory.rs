@@ -1,13 +1,13 @@
 //! The memory of another process, as the kernel counts it.
 
 /// Resets the peak resident set size and returns the current one, in bytes.
-pub fn reset_peak(pid: u32) -> u64 {
+pub(crate) fn reset_peak(pid: u32) -> u64 {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
     status_bytes(pid, "VmRSS")
 }
 
 /// Returns the peak resident set size since the last reset, in bytes.
-pub fn peak(pid: u32) -> u64 {
+pub(crate) fn peak(pid: u32) -> u64 {
     status_bytes(pid, "VmHWM")
 }
 

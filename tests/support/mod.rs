@@ -10,15 +10,15 @@
     reason = "test code, of which each binary uses its own part"
 )]
 
-pub mod cluster;
-pub mod http;
-pub mod memory;
-pub mod node;
-pub mod program;
-pub mod prometheus;
-pub mod python;
-pub mod s3;
-pub mod writer;
+pub(crate) mod cluster;
+pub(crate) mod http;
+pub(crate) mod memory;
+pub(crate) mod node;
+pub(crate) mod program;
+pub(crate) mod prometheus;
+pub(crate) mod python;
+pub(crate) mod s3;
+pub(crate) mod writer;
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -28,12 +28,12 @@ use std::time::Duration;
 use metrolith::env::{Clock, SystemClock};
 
 /// Root of the repository.
-pub fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
 /// A program from `PATH`, or from `target/tools` where `scripts/tools.sh` puts it.
-pub fn tool(name: &str) -> Option<PathBuf> {
+pub(crate) fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let fetched = ["root/usr/bin", "venv/bin", "helm/bin"].map(|dir| root().join("target/tools").join(dir));
     let found = std::env::split_paths(&path).chain(fetched).map(|dir| dir.join(name)).find(|file| file.is_file());
@@ -44,7 +44,7 @@ pub fn tool(name: &str) -> Option<PathBuf> {
 }
 
 /// Reports that a test is skipped because `name` is missing; panics on CI.
-pub fn missing(name: &str) {
+pub(crate) fn missing(name: &str) {
     let message = format!("{name} is missing: run scripts/tools.sh (make tools)");
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{message}");
     println!("skipped, {message}");
@@ -55,7 +55,7 @@ pub fn missing(name: &str) {
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Returns a free port that no other test in this process gets. Each process starts at a different offset.
-pub fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     static TAKEN: AtomicU16 = AtomicU16::new(0);
     let first = (std::process::id() * 101 % PORTS.len() as u32) as u16;
     let free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
@@ -67,12 +67,12 @@ pub fn free_port() -> u16 {
 }
 
 /// The wall time in milliseconds.
-pub fn now_ms() -> i64 {
+pub(crate) fn now_ms() -> i64 {
     SystemClock::new().now_ms()
 }
 
 /// Polls until `poll` returns a value. Panics with `description` after `timeout`.
-pub async fn until<T, F: Future<Output = Option<T>>>(
+pub(crate) async fn until<T, F: Future<Output = Option<T>>>(
     description: &str,
     timeout: Duration,
     mut poll: impl FnMut() -> F,

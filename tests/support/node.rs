@@ -12,7 +12,7 @@ use super::program::Program;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The launch configuration of a node, reusable for restarts.
-pub struct Setup {
+pub(crate) struct Setup {
     /// The directory for the node's data and log output.
     pub dir: PathBuf,
     flags: Vec<String>,
@@ -25,19 +25,19 @@ pub struct Setup {
 
 impl Setup {
     /// Configures a node with its files below `dir` and self-monitoring disabled.
-    pub fn new(dir: &Path) -> Self {
+    pub(crate) fn new(dir: &Path) -> Self {
         let flags = ["--self-monitoring-enabled", "false", "--enable-admin-api", "true"].map(str::to_owned).to_vec();
         Self { dir: dir.to_owned(), flags, env: Vec::new(), files: None, port: free_port(), grpc_port: free_port() }
     }
 
     /// Configures a node that ingests its own metrics every second.
-    pub fn with_self_monitoring(dir: &Path) -> Self {
+    pub(crate) fn with_self_monitoring(dir: &Path) -> Self {
         let flags = ["--self-monitoring-interval", "1s", "--enable-admin-api", "true"].map(str::to_owned).to_vec();
         Self { flags, ..Self::new(dir) }
     }
 
     /// Sets a flag, replacing any earlier value.
-    pub fn flag(self, name: &str, value: &str) -> Self {
+    pub(crate) fn flag(self, name: &str, value: &str) -> Self {
         let mut this = self.without(name);
         this.flags.extend([format!("--{name}"), value.to_owned()]);
         this
@@ -51,33 +51,33 @@ impl Setup {
     }
 
     /// Sets an environment variable.
-    pub fn env(mut self, name: &str, value: &str) -> Self {
+    pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.env.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Limits the number of open files.
-    pub fn with_files(self, files: u32) -> Self {
+    pub(crate) fn with_files(self, files: u32) -> Self {
         Self { files: Some(files), ..self }
     }
 
     /// Returns the node's gRPC address.
-    pub fn grpc(&self) -> String {
+    pub(crate) fn grpc(&self) -> String {
         format!("127.0.0.1:{}", self.grpc_port)
     }
 
-    pub fn api(&self) -> Api {
+    pub(crate) fn api(&self) -> Api {
         Api::new(&format!("http://127.0.0.1:{}", self.port))
     }
 
     /// Assigns a new gRPC port and removes the `join` list.
-    pub fn moved(mut self) -> Self {
+    pub(crate) fn moved(mut self) -> Self {
         self.grpc_port = free_port();
         self.without("join")
     }
 
     /// Starts the node, expects it to exit with code 2, and returns its log.
-    pub async fn fails(&self) -> String {
+    pub(crate) async fn fails(&self) -> String {
         let mut program = self.run();
         let status = program.ended(START_TIMEOUT).await;
         assert_eq!(status.code(), Some(2), "{}", program.tail());
@@ -85,7 +85,7 @@ impl Setup {
     }
 
     /// Starts the node and waits until it is ready.
-    pub async fn start(&self) -> Node {
+    pub(crate) async fn start(&self) -> Node {
         let mut program = self.run();
         program.ready(&format!("http://127.0.0.1:{}/-/ready", self.port), START_TIMEOUT).await;
         Node { program, api: self.api() }
@@ -116,14 +116,14 @@ impl Setup {
 }
 
 /// A running node.
-pub struct Node {
+pub(crate) struct Node {
     pub program: Program,
     pub api: Api,
 }
 
 impl Node {
     /// Stops the node gracefully. It must exit successfully within 30 s, without logging errors.
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         let status = self.program.terminate(Duration::from_secs(30)).await;
         assert!(status.success(), "metrolith ended with {status} after SIGTERM:\n{}", self.program.tail());
         let log = self.program.log();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::until;
 
 /// A running program, killed on drop.
-pub struct Program {
+pub(crate) struct Program {
     name: String,
     child: Child,
     log: PathBuf,
@@ -16,7 +16,7 @@ pub struct Program {
 
 impl Program {
     /// Starts `command`, appending its output to `dir/<name>.log`.
-    pub fn start(name: &str, dir: &Path, mut command: Command) -> Self {
+    pub(crate) fn start(name: &str, dir: &Path, mut command: Command) -> Self {
         let log = dir.join(format!("{name}.log"));
         let out = File::options().create(true).append(true).open(&log).unwrap();
         command.stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
@@ -24,12 +24,12 @@ impl Program {
         Self { name: name.to_owned(), child, log }
     }
 
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Waits until `url` returns 2xx. Panics with the log's tail if the program exits or the wait times out.
-    pub async fn ready(&mut self, url: &str, timeout: Duration) {
+    pub(crate) async fn ready(&mut self, url: &str, timeout: Duration) {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(2)).no_proxy().build().unwrap();
         let clock = metrolith::env::SystemClock::new();
         loop {
@@ -48,20 +48,20 @@ impl Program {
     }
 
     /// Kills the process with SIGKILL, so that it flushes nothing.
-    pub fn kill9(&mut self) {
+    pub(crate) fn kill9(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
     }
 
     /// Sends SIGTERM and waits for the process to exit.
-    pub async fn terminate(&mut self, timeout: Duration) -> ExitStatus {
+    pub(crate) async fn terminate(&mut self, timeout: Duration) -> ExitStatus {
         let signalled = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
         assert!(signalled.success(), "sending SIGTERM to {}", self.name);
         self.ended(timeout).await
     }
 
     /// Waits for the process to exit.
-    pub async fn ended(&mut self, timeout: Duration) -> ExitStatus {
+    pub(crate) async fn ended(&mut self, timeout: Duration) -> ExitStatus {
         let description = format!("{} to end", self.name);
         let child = &mut self.child;
         let ended = std::cell::RefCell::new(child);
@@ -69,12 +69,12 @@ impl Program {
     }
 
     /// Returns all output so far.
-    pub fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
     /// Returns the last 40 lines of output.
-    pub fn tail(&self) -> String {
+    pub(crate) fn tail(&self) -> String {
         let text = self.log();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")

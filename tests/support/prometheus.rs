@@ -11,27 +11,27 @@ use super::{free_port, tool};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running Prometheus.
-pub struct Prometheus {
+pub(crate) struct Prometheus {
     pub program: Program,
     pub api: Api,
 }
 
 /// Where and how scrapes are sent.
 #[derive(Debug, Clone)]
-pub struct RemoteWrite {
+pub(crate) struct RemoteWrite {
     pub url: String,
     /// Version of the protocol, 1 or 2.
     pub version: u32,
 }
 
 /// Newest remote-write protocol the installed Prometheus can send; 2.0 came, stable, with Prometheus 3.
-pub fn newest_remote_write() -> Option<u32> {
+pub(crate) fn newest_remote_write() -> Option<u32> {
     let (major, _) = version()?;
     Some(if major >= 3 { 2 } else { 1 })
 }
 
 /// Version of the installed Prometheus, major and minor. `None` if there is none.
-pub fn version() -> Option<(u32, u32)> {
+pub(crate) fn version() -> Option<(u32, u32)> {
     let out = Command::new(tool("prometheus")?).arg("--version").output().unwrap();
     let text = [out.stdout, out.stderr].concat();
     let text = String::from_utf8_lossy(&text);
@@ -41,7 +41,7 @@ pub fn version() -> Option<(u32, u32)> {
 
 /// Starts Prometheus with data in `dir/prometheus`; scrapes `targets` and itself each second and sends all of it to
 /// `remote_write` if there is one. Without targets it scrapes nothing at all. `None` if there is no Prometheus.
-pub async fn start(dir: &Path, targets: &[String], remote_write: Option<&RemoteWrite>) -> Option<Prometheus> {
+pub(crate) async fn start(dir: &Path, targets: &[String], remote_write: Option<&RemoteWrite>) -> Option<Prometheus> {
     let port = free_port();
     let own = format!("127.0.0.1:{port}");
     let mut config = String::from("global:\n  scrape_interval: 1s\n  scrape_timeout: 1s\n");
@@ -65,14 +65,14 @@ pub async fn start(dir: &Path, targets: &[String], remote_write: Option<&RemoteW
 
 /// Starts Prometheus without targets, with data in `dir/prometheus`, to be sent samples of any age by remote write.
 /// `None` if there is no Prometheus.
-pub async fn start_receiver(dir: &Path) -> Option<Prometheus> {
+pub(crate) async fn start_receiver(dir: &Path) -> Option<Prometheus> {
     let flags = ["--web.enable-remote-write-receiver", "--storage.tsdb.retention.time=100y"];
     start_on(dir, "global: {}\n", free_port(), &flags).await
 }
 
 /// Starts Prometheus with this configuration, these flags and data in `dir/prometheus`. `None` if there is no
 /// Prometheus.
-pub async fn start_with(dir: &Path, config: &str, flags: &[&str]) -> Option<Prometheus> {
+pub(crate) async fn start_with(dir: &Path, config: &str, flags: &[&str]) -> Option<Prometheus> {
     start_on(dir, config, free_port(), flags).await
 }
 
@@ -92,7 +92,7 @@ async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option
 }
 
 /// Starts the node exporter and returns it with its address, or `None` if it is not installed.
-pub async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
+pub(crate) async fn node_exporter(dir: &Path) -> Option<(Program, String)> {
     let binary = tool("prometheus-node-exporter")?;
     let address = format!("127.0.0.1:{}", free_port());
     let mut command = Command::new(binary);

@@ -6,12 +6,12 @@ use std::process::Command;
 use super::{missing, root};
 
 /// Finds a Python interpreter with the table readers installed.
-pub fn find() -> Option<PathBuf> {
+pub(crate) fn find() -> Option<PathBuf> {
     find_with("duckdb, deltalake, polars")
 }
 
 /// Finds a Python interpreter that can import all of `modules`.
-pub fn find_with(modules: &str) -> Option<PathBuf> {
+pub(crate) fn find_with(modules: &str) -> Option<PathBuf> {
     let fetched = root().join("target/tools/venv/bin/python");
     let found = [fetched, PathBuf::from("python3")].into_iter().find(|python| {
         let has = Command::new(python).args(["-c", &format!("import {modules}")]).output();
@@ -24,7 +24,7 @@ pub fn find_with(modules: &str) -> Option<PathBuf> {
 }
 
 /// Runs `tests/<script>` and parses its output as JSON.
-pub fn run(python: &PathBuf, script: &str, args: &[&str], env: &[(&str, &str)]) -> serde_json::Value {
+pub(crate) fn run(python: &PathBuf, script: &str, args: &[&str], env: &[(&str, &str)]) -> serde_json::Value {
     let mut command = Command::new(python);
     command.arg(root().join("tests").join(script)).args(args).envs(env.iter().copied());
     let out = command.output().unwrap();

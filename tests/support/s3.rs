@@ -22,7 +22,7 @@ const KEY: &str = "metrolith-test";
 
 /// How the server responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum S3Behaviour {
+pub(crate) enum S3Behaviour {
     Healthy,
     /// Returns 503 for every request.
     Unavailable,
@@ -31,7 +31,7 @@ pub enum S3Behaviour {
 }
 
 /// A running server; it ends with the runtime.
-pub struct S3 {
+pub(crate) struct S3 {
     /// `http://127.0.0.1:port`
     pub endpoint: String,
     pub bucket: &'static str,
@@ -47,7 +47,7 @@ struct ServerState {
 
 impl S3 {
     /// Starts a server that stores its objects below `dir`.
-    pub async fn start(dir: &Path) -> Self {
+    pub(crate) async fn start(dir: &Path) -> Self {
         let bucket = "metrics";
         std::fs::create_dir_all(dir.join(bucket)).unwrap();
         let mut builder = S3ServiceBuilder::new(s3s_fs::FileSystem::new(dir).unwrap());
@@ -62,12 +62,12 @@ impl S3 {
     }
 
     /// Sets the behaviour for subsequent requests.
-    pub fn set_behaviour(&self, behaviour: S3Behaviour) {
+    pub(crate) fn set_behaviour(&self, behaviour: S3Behaviour) {
         *self.behaviour.lock() = behaviour;
     }
 
     /// Returns the environment variables that a client needs.
-    pub fn env(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn env(&self) -> Vec<(&'static str, String)> {
         vec![
             ("AWS_ENDPOINT_URL", self.endpoint.clone()),
             ("AWS_ALLOW_HTTP", "true".to_owned()),

@@ -11,13 +11,13 @@ use serde_json::Value;
 use super::http::Api;
 
 /// A timestamp and value.
-pub type Point = (i64, f64);
+pub(crate) type Point = (i64, f64);
 
 /// A series to send: labels, sorted, and samples.
-pub type Row<'a> = (Vec<(&'a str, String)>, Vec<Point>);
+pub(crate) type Row<'a> = (Vec<(&'a str, String)>, Vec<Point>);
 
 /// Encodes series as a remote write 1.0 body.
-pub fn encode(series: &[Row<'_>]) -> Vec<u8> {
+pub(crate) fn encode(series: &[Row<'_>]) -> Vec<u8> {
     let timeseries = series
         .iter()
         .map(|(labels, points)| TimeSeries {
@@ -31,12 +31,12 @@ pub fn encode(series: &[Row<'_>]) -> Vec<u8> {
 }
 
 /// Sends an encoded body; returns the response's status and body.
-pub async fn send(api: &Api, body: Vec<u8>) -> Result<(u16, String), String> {
+pub(crate) async fn send(api: &Api, body: Vec<u8>) -> Result<(u16, String), String> {
     send_as(api, "anonymous", body).await
 }
 
 /// Like `send`, for the given tenant.
-pub async fn send_as(api: &Api, tenant: &str, body: Vec<u8>) -> Result<(u16, String), String> {
+pub(crate) async fn send_as(api: &Api, tenant: &str, body: Vec<u8>) -> Result<(u16, String), String> {
     let headers = [
         ("Content-Type", "application/x-protobuf"),
         ("Content-Encoding", "snappy"),
@@ -47,13 +47,13 @@ pub async fn send_as(api: &Api, tenant: &str, body: Vec<u8>) -> Result<(u16, Str
 }
 
 /// The value of `series` at `t`: a whole number that no other pair is likely to have.
-pub fn value_of(series: usize, t: i64) -> f64 {
+pub(crate) fn value_of(series: usize, t: i64) -> f64 {
     let mixed = (t as u64 ^ ((series as u64) << 44)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed >> 20) as f64
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AckStatus {
+pub(crate) enum AckStatus {
     /// The response was 2xx, so the sample must be stored.
     Acknowledged,
     /// The sample may or may not be stored.
@@ -62,14 +62,14 @@ pub enum AckStatus {
 
 /// The outcome of every write to one metric, by series and timestamp.
 #[derive(Default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     sent: BTreeMap<(usize, i64), AckStatus>,
 }
 
 impl Ledger {
     /// Sends one sample at `t` for each of `series` and records the outcome. Returns `false` if the server is
     /// unreachable.
-    pub async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
+    pub(crate) async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
         let rows: Vec<_> = series
             .clone()
             .map(|s| {
@@ -88,28 +88,28 @@ impl Ledger {
     }
 
     /// Adds another writer's records.
-    pub fn merge(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.sent.extend(other.sent);
     }
 
     /// Number of acknowledged samples.
-    pub fn acknowledged(&self) -> usize {
+    pub(crate) fn acknowledged(&self) -> usize {
         self.sent.values().filter(|o| **o == AckStatus::Acknowledged).count()
     }
 
     /// Compares the ledger with a server's samples between `from` and `to`, which must enclose all timestamps.
-    pub async fn check(&self, api: &Api, metric: &str, from: i64, to: i64) -> Result<(), String> {
+    pub(crate) async fn check(&self, api: &Api, metric: &str, from: i64, to: i64) -> Result<(), String> {
         let range = (to - from + 1).max(1);
         self.compare(&api.instant(&format!("{metric}[{range}ms]"), to).await?)
     }
 
     /// Records the outcome for the sample of `series` at `t`.
-    pub fn note(&mut self, series: usize, t: i64, outcome: AckStatus) {
+    pub(crate) fn note(&mut self, series: usize, t: i64, outcome: AckStatus) {
         self.sent.insert((series, t), outcome);
     }
 
     /// Checks that a matrix has every acknowledged sample, and none that is duplicated, wrong in value or never sent.
-    pub fn compare(&self, found: &Value) -> Result<(), String> {
+    pub(crate) fn compare(&self, found: &Value) -> Result<(), String> {
         let mut seen = BTreeMap::new();
         for row in found.as_array().ok_or("no matrix")? {
             let series: usize =

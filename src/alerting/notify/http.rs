@@ -24,14 +24,14 @@ pub enum DeliveryError {
 }
 
 /// Posts a tenant's alerts to a URL.
-pub type PostAlerts =
+pub(crate) type PostAlerts =
     Arc<dyn Fn(String, TenantId, Vec<Value>) -> BoxFuture<'static, Result<(), DeliveryError>> + Send + Sync>;
 
 /// Builds the transport for one Alertmanager configuration. An error names the invalid setting.
-pub type TransportFactory<'a> = &'a dyn Fn(&Alertmanagers) -> Result<PostAlerts, String>;
+pub(crate) type TransportFactory<'a> = &'a dyn Fn(&Alertmanagers) -> Result<PostAlerts, String>;
 
 /// Builds the HTTP transport.
-pub fn http_transport(config: &Alertmanagers) -> Result<PostAlerts, String> {
+pub(crate) fn http_transport(config: &Alertmanagers) -> Result<PostAlerts, String> {
     let (client, config) = (client(config)?, Arc::new(config.clone()));
     Ok(Arc::new(move |url, tenant, alerts| {
         let (client, config) = (client.clone(), Arc::clone(&config));

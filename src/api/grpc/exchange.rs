@@ -23,7 +23,7 @@ use crate::raft::{GroupId, Host};
 const MAX_IN_FLIGHT: usize = 4096;
 
 /// Streams the responses until `requests` ends.
-pub fn serve(
+pub(super) fn serve(
     host: Host,
     roles: Arc<OnceLock<Roles>>,
     requests: Streaming<Question>,

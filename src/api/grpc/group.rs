@@ -23,7 +23,7 @@ use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 const SNAPSHOT_BUFFER_PIECES: usize = 4;
 
 /// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
-pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
+pub(super) async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
     let first = pieces.message().await?;
     let Some(head) = first.and_then(|piece| piece.head) else {
         return Err(Status::invalid_argument("the first piece of a snapshot must carry its header"));
@@ -48,7 +48,7 @@ pub async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>)
 }
 
 /// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.
-pub async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
+pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
     let proposed = async {
         let group = group(host, request.group)?;
         if group.id() == META
@@ -70,7 +70,7 @@ pub async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
 }
 
 /// Returns a read index of a group led by this node.
-pub async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexReply {
+pub(super) async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexReply {
     let result = async {
         let group = group(host, request.group)?;
         let index = group.leader_read_index().await?;

@@ -10,11 +10,14 @@ use crate::proto::v1::{EvaluatePiece, EvaluateRequest, HeadPiece, ReadHeadReques
 use crate::query::{HeadServer, Queries};
 
 /// Streams a part of a head. A failure is reported in the last message.
-pub fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, Status>> {
+pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, Status>> {
     heads.serve(request).map(Ok).boxed()
 }
 
 /// Streams partial results. A failure is reported in the last message.
-pub fn evaluate(queries: &Arc<Queries>, request: EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, Status>> {
+pub(super) fn evaluate(
+    queries: &Arc<Queries>,
+    request: EvaluateRequest,
+) -> BoxStream<'static, Result<EvaluatePiece, Status>> {
     queries.evaluate(request).map(Ok).boxed()
 }

@@ -13,7 +13,7 @@ use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
 /// Proposes the node to meta.
-pub async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
+pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
     let cluster = match request.cluster.as_str() {
         "" => None,
         id => match uuid::Uuid::parse_str(id) {

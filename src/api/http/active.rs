@@ -16,12 +16,12 @@ use crate::promql::exec::Times;
 use crate::query::{ActiveQuery, QueryId};
 
 /// `GET /api/v1/status/active_queries`.
-pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
+pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
     listed(&app, Some(&tenant))
 }
 
 /// `DELETE /api/v1/status/active_queries/{id}`.
-pub async fn cancel(
+pub(super) async fn cancel(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(id): Path<String>,
@@ -30,12 +30,12 @@ pub async fn cancel(
 }
 
 /// `GET /api/v1/admin/active_queries`.
-pub async fn list_all(State(app): State<App>) -> Response {
+pub(super) async fn list_all(State(app): State<App>) -> Response {
     listed(&app, None)
 }
 
 /// `DELETE /api/v1/admin/active_queries/{id}`.
-pub async fn cancel_any(State(app): State<App>, Path(id): Path<String>) -> Result<Response, ApiError> {
+pub(super) async fn cancel_any(State(app): State<App>, Path(id): Path<String>) -> Result<Response, ApiError> {
     cancelled(&app, &id, None)
 }
 

@@ -15,7 +15,7 @@ use super::reply::{ApiError, ErrorType};
 use crate::compact::plan::Eligibility;
 
 /// `POST /api/v1/admin/flush`: closes every window now and waits until the table holds them.
-pub async fn flush(State(app): State<App>) -> Response {
+pub(super) async fn flush(State(app): State<App>) -> Response {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     match tokio::spawn(async move { app.ingest.flush_now().await }).await {
         Ok(Ok(_)) => StatusCode::NO_CONTENT.into_response(),
@@ -26,7 +26,7 @@ pub async fn flush(State(app): State<App>) -> Response {
 
 /// `POST /api/v1/admin/compact`: merges the blocks of every day now, finished or not, and waits. Reports how many were
 /// merged, and how many tables were skipped because another node is compacting them.
-pub async fn compact(State(app): State<App>) -> Response {
+pub(super) async fn compact(State(app): State<App>) -> Response {
     match tokio::spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(done) => Json(serde_json::json!({ "status": "success", "data": done })).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("compaction failed: {e}")).into_response(),
@@ -34,6 +34,6 @@ pub async fn compact(State(app): State<App>) -> Response {
 }
 
 /// Handles all admin paths while the admin API is disabled.
-pub async fn disabled() -> ApiError {
+pub(super) async fn disabled() -> ApiError {
     ApiError::new(ErrorType::Disabled, "admin APIs disabled (setting enable_admin_api)")
 }

@@ -24,7 +24,11 @@ use crate::rules::alert::ALERT_NAME;
 const DEFAULT_LIMIT: usize = 100;
 
 /// `GET /api/v1/alerting/log`.
-pub async fn alert_log(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn alert_log(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     params.well_formed()?;
     let limit = match params.get("limit").map(|text| (text, text.parse::<usize>())) {
         None => DEFAULT_LIMIT,

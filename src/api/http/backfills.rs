@@ -16,7 +16,11 @@ use crate::alerting::backfill::{BackfillJob, BackfillSpec, JobState};
 use crate::alerting::notify::format_timestamp;
 
 /// `POST /api/v1/backfills`.
-pub async fn begin(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn begin(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     params.well_formed()?;
     let (now, start) = (app.queries.now_ms(), params.required_time("start")?);
     let end = params.time("end")?.unwrap_or(now).min(now);
@@ -30,12 +34,12 @@ pub async fn begin(State(app): State<App>, Tenant(tenant): Tenant, params: Param
 }
 
 /// `GET /api/v1/backfills`.
-pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
+pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
     success(&app.rules.backfills.jobs_of(&tenant).iter().map(|job| to_json(job)).collect::<Vec<Value>>())
 }
 
 /// `DELETE /api/v1/backfills/{id}`.
-pub async fn stop(
+pub(super) async fn stop(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(id): Path<String>,

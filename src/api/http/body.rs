@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::query::ActiveQuery;
 
-pub const BODY_CHUNK_BYTES: usize = 64 << 10;
+pub(super) const BODY_CHUNK_BYTES: usize = 64 << 10;
 
 /// Maximum wait for the client to read a chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 16 << 10;
 
 /// A body that is encoded incrementally.
-pub trait ChunkedBody: Send + 'static {
+pub(super) trait ChunkedBody: Send + 'static {
     /// Appends to `out` until it holds [`BODY_CHUNK_BYTES`] or the body ends; returns `false` at the end.
     fn fill(&mut self, out: &mut Vec<u8>) -> bool;
 }
@@ -45,7 +45,7 @@ impl ChunkedBody for Bytes {
 }
 
 /// Builds a body from `stream`, fused because the compression layer polls it again after its end.
-pub fn streamed<E>(stream: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body
+pub(super) fn streamed<E>(stream: impl Stream<Item = Result<Bytes, E>> + Send + 'static) -> Body
 where
     E: Into<Box<dyn std::error::Error + Send + Sync>> + 'static,
 {
@@ -53,7 +53,7 @@ where
 }
 
 /// Builds a streamed body, or one with a known length if it fits in one chunk. `query` is held until it is sent.
-pub fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
+pub(super) fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
     let mut first = Vec::with_capacity(1024);
     if !chunks.fill(&mut first) {
         return Body::from(first);
@@ -120,7 +120,7 @@ async fn send(
     }
 }
 
-pub struct JsonList<I: Iterator> {
+pub(super) struct JsonList<I: Iterator> {
     items: I,
     begun: bool,
     write: fn(&mut Vec<u8>, I::Item),
@@ -128,7 +128,7 @@ pub struct JsonList<I: Iterator> {
 
 impl<I: Iterator> JsonList<I> {
     /// Creates a list whose items are encoded by `write`.
-    pub fn new(items: I, write: fn(&mut Vec<u8>, I::Item)) -> Self {
+    pub(super) fn new(items: I, write: fn(&mut Vec<u8>, I::Item)) -> Self {
         Self { items, begun: false, write }
     }
 }

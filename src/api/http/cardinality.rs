@@ -26,7 +26,11 @@ const DEFAULT_LIMIT: usize = 20;
 const MAX_LIMIT: usize = 500;
 
 /// `GET|POST /api/v1/cardinality/label_names`: label names with the number of their values.
-pub async fn label_names(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn label_names(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let top = top(&params)?;
     let JobOutput { value: counts, .. } = counted(&app, tenant, &params).await?;
     let named = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
@@ -39,7 +43,7 @@ pub async fn label_names(State(app): State<App>, Tenant(tenant): Tenant, params:
 }
 
 /// `GET|POST /api/v1/cardinality/label_values`: values of some labels with the number of their series.
-pub async fn label_values(
+pub(super) async fn label_values(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     params: Params,
@@ -106,7 +110,7 @@ fn top(params: &Params) -> Result<usize, ApiError> {
 }
 
 /// `GET /api/v1/user_limits`: limits under Mimir's names; 0 for limits that Metrolith lacks.
-pub async fn user_limits(State(app): State<App>, Tenant(tenant): Tenant) -> Json<Value> {
+pub(super) async fn user_limits(State(app): State<App>, Tenant(tenant): Tenant) -> Json<Value> {
     let limits = app.ingest.config.limits_of(&tenant);
     Json(json!({
         "compactor_blocks_retention_period": limits.retention.as_secs(),

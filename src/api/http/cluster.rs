@@ -29,7 +29,7 @@ const FEWER_COPIES: &str = "fewer_copies";
 
 /// `GET /api/v1/cluster`. With `members=all`, the membership of groups without a local replica is fetched from other
 /// nodes.
-pub async fn status(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let include_remote = match params.get("members") {
         None => false,
         Some("all") => true,
@@ -157,19 +157,19 @@ fn describe_group(group: GroupId, placement: &Placement, members: Option<&Member
 }
 
 /// `POST /api/v1/admin/cluster/drain`: moves all replicas off the node and places no new ones on it.
-pub async fn drain(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn drain(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let node = single_node(&named(&app, &params).await?)?;
     respond(admin(&app).drain(node, is_set(&params, FEWER_COPIES)?).await)
 }
 
 /// `POST /api/v1/admin/cluster/activate`: the node accepts replicas again.
-pub async fn activate(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn activate(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let node = single_node(&named(&app, &params).await?)?;
     respond(admin(&app).activate(node).await)
 }
 
 /// `POST /api/v1/admin/cluster/remove`: removes drained nodes or, with `force`, dead ones.
-pub async fn remove(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn remove(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let [force, lose_data, fewer_copies] =
         [is_set(&params, "force")?, is_set(&params, "lose_data")?, is_set(&params, FEWER_COPIES)?];
     let nodes = named(&app, &params).await?;
@@ -191,7 +191,7 @@ fn is_set(params: &Params, name: &'static str) -> Result<bool, ApiError> {
 }
 
 /// `POST /api/v1/admin/cluster/reshard`: starts an epoch with the given number of shards.
-pub async fn reshard(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn reshard(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let text = params.get("shards").ok_or_else(|| ApiError::parameter("shards", "is missing"))?;
     let wrong = || ApiError::parameter("shards", format!("{text:?} is not a number from 1 to {SHARDS_MAX}"));
     let shards = text.parse().ok().filter(|n| (1..=SHARDS_MAX).contains(n)).ok_or_else(wrong)?;

@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const TABLE_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `POST /api/v1/admin/cluster/flush`.
-pub async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
+pub(super) async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     let work = tokio::spawn(async move {
         flush_shards(&app).await?;

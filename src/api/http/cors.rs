@@ -26,7 +26,7 @@ const FORWARDED_HOST: &str = "x-forwarded-host";
 
 /// Middleware for read routes: handles `OPTIONS` and adds CORS headers. `POST` is a read on these routes; other methods
 /// go through [`guard`].
-pub async fn cors(state: State<App>, request: Request, next: Next) -> Response {
+pub(super) async fn cors(state: State<App>, request: Request, next: Next) -> Response {
     let origin = request.headers().get(header::ORIGIN).cloned();
     let mut response = match *request.method() {
         Method::OPTIONS => StatusCode::NO_CONTENT.into_response(),
@@ -45,7 +45,7 @@ pub async fn cors(state: State<App>, request: Request, next: Next) -> Response {
 }
 
 /// Middleware for all other routes: rejects mutating cross-origin requests.
-pub async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
+pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
     let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     if reads || !request.headers().contains_key(header::ORIGIN) {
         return next.run(request).await;

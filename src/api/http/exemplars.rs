@@ -24,7 +24,11 @@ use crate::promql::ast::{Ast, Expr};
 use crate::query::{JobOutput, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/query_exemplars`.
-pub async fn exemplars(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn exemplars(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let all = TimeRange::all();
     let (start, end) = (params.time("start")?, params.time("end")?);
     let range = TimeRange::new(start.unwrap_or(all.start), end.unwrap_or(all.end));

@@ -33,7 +33,12 @@ const ALLOW_UTF8: &str = "escaping=allow-utf-8";
 const FAMILY: &str = "io.prometheus.client.MetricFamily";
 
 /// `GET /federate`.
-pub async fn federate(State(app): State<App>, Tenant(tenant): Tenant, headers: HeaderMap, params: Params) -> Response {
+pub(super) async fn federate(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    headers: HeaderMap,
+    params: Params,
+) -> Response {
     let selectors = match params.selectors() {
         Ok(selectors) => selectors,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),

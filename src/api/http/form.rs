@@ -8,11 +8,11 @@
 use crate::model::labels::Quoted;
 
 /// Maximum parameters per URL or form: two bytes of input use far more memory once decoded.
-pub const MAX_PAIRS: usize = 10_000;
+pub(super) const MAX_PAIRS: usize = 10_000;
 
 /// Decoded name-value pairs, in order.
 #[derive(Debug, Clone, Default)]
-pub struct Form {
+pub(super) struct Form {
     pub pairs: Vec<(String, String)>,
     /// The first parse error.
     pub problem: Option<String>,
@@ -20,11 +20,11 @@ pub struct Form {
 
 /// The input has more than [`MAX_PAIRS`] parameters.
 #[derive(Debug, PartialEq, Eq)]
-pub struct TooManyPairs;
+pub(super) struct TooManyPairs;
 
 impl Form {
     /// Adds the pairs of `a=1&b=2`.
-    pub fn read(&mut self, encoded: &[u8]) -> Result<(), TooManyPairs> {
+    pub(super) fn read(&mut self, encoded: &[u8]) -> Result<(), TooManyPairs> {
         let max_len = self.pairs.len() + MAX_PAIRS;
         for pair in encoded.split(|b| *b == b'&').filter(|pair| !pair.is_empty()) {
             let read = match pair.contains(&b';') {
@@ -45,12 +45,12 @@ impl Form {
     }
 
     /// Records an error if it is the first.
-    pub fn record_problem(&mut self, problem: String) {
+    pub(super) fn record_problem(&mut self, problem: String) {
         self.problem.get_or_insert(problem);
     }
 
     /// Adds the values of a `multipart/form-data` body; files are left out. All or nothing, as Go does.
-    pub fn read_parts(&mut self, body: &[u8], boundary: &str) -> Result<(), TooManyPairs> {
+    pub(super) fn read_parts(&mut self, body: &[u8], boundary: &str) -> Result<(), TooManyPairs> {
         let Some(parts) = parts(body, boundary) else { return Ok(()) };
         if parts.len() > MAX_PAIRS {
             return Err(TooManyPairs);
@@ -85,14 +85,14 @@ fn unescape(text: &[u8]) -> Result<String, String> {
 }
 
 /// Decodes the first two hexadecimal digits as a byte.
-pub fn hex_pair(text: &[u8]) -> Option<u8> {
+pub(super) fn hex_pair(text: &[u8]) -> Option<u8> {
     let digit = |at: usize| char::from(*text.get(at)?).to_digit(16);
     Some((digit(0)? * 16 + digit(1)?) as u8)
 }
 
 /// The value of a `Content-Type` (or `Content-Disposition`) header.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct MediaType {
+pub(super) struct MediaType {
     /// Type and subtype, in lower case.
     pub name: String,
     /// Parameters with lower-case names; empty if any is malformed.
@@ -102,7 +102,7 @@ pub struct MediaType {
 }
 
 impl MediaType {
-    pub fn parse(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let (name, mut rest) = text.split_at(text.find(';').unwrap_or(text.len()));
         let mut read = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
         while !rest.trim().is_empty() && rest.trim() != ";" {
@@ -118,7 +118,7 @@ impl MediaType {
         read
     }
 
-    pub fn parameter(&self, name: &str) -> Option<&str> {
+    pub(super) fn parameter(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 }

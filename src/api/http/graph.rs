@@ -24,7 +24,7 @@ use crate::query::QueryRequest;
 const MAX_SERIES: usize = 1000;
 
 /// `GET /graph`.
-pub async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Response {
+pub(super) async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Response {
     let text = params.get("g0.expr").unwrap_or_default().to_owned();
     let mut page =
         format!("<!doctype html><meta charset=utf-8><title>Metrolith</title><h1><code>{}</code></h1>", escaped(&text));

@@ -56,7 +56,7 @@ impl Readiness {
 }
 
 /// `GET /-/ready`.
-pub async fn ready(State(app): State<App>) -> Response {
+pub(super) async fn ready(State(app): State<App>) -> Response {
     // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
     let is_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
     if app.ready.is_ready() && !is_full {
@@ -99,12 +99,12 @@ fn sender_clock_warning(doubt: SenderClockSkew) -> String {
 }
 
 /// `GET /-/healthy`.
-pub async fn healthy() -> &'static str {
+pub(super) async fn healthy() -> &'static str {
     "Metrolith is healthy.\n"
 }
 
 /// `GET /metrics`: Prometheus text, or OpenMetrics where the caller accepts it.
-pub async fn metrics(State(app): State<App>, headers: HeaderMap) -> Response {
+pub(super) async fn metrics(State(app): State<App>, headers: HeaderMap) -> Response {
     let form = Exposition::from_accept(headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()));
     app.ingest.observe();
     match app.telemetry.encode(form) {
@@ -114,7 +114,7 @@ pub async fn metrics(State(app): State<App>, headers: HeaderMap) -> Response {
 }
 
 /// `GET /`: links to the main endpoints.
-pub async fn index() -> Html<&'static str> {
+pub(super) async fn index() -> Html<&'static str> {
     Html(
         "<!doctype html><title>Metrolith</title><h1>Metrolith</h1><ul>\
          <li>remote-write: <code>POST /api/v1/write</code>\

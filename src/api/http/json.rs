@@ -16,7 +16,7 @@ use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 
 /// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
-pub struct QueryData {
+pub(super) struct QueryData {
     head: Option<&'static str>,
     result: ResultEncoder,
     /// JSON that follows the result.
@@ -31,7 +31,7 @@ enum ResultEncoder {
 
 impl QueryData {
     /// `stats` is already encoded as JSON.
-    pub fn new(value: QueryValue, stats: Option<String>) -> Self {
+    pub(super) fn new(value: QueryValue, stats: Option<String>) -> Self {
         let (head, result) = match value {
             QueryValue::Scalar(t, v) => {
                 // Scalars never use an exponent, unlike samples.
@@ -203,7 +203,7 @@ fn at(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
 }
 
 /// Appends a sample value. Most are integers, which skip the search for the shortest representation.
-pub fn push_number(out: &mut Vec<u8>, v: f64) {
+pub(super) fn push_number(out: &mut Vec<u8>, v: f64) {
     const EXACT: f64 = (1u64 << 53) as f64;
     let whole = v as i64;
     let _ = match whole as f64 == v && v.abs() < EXACT && (whole != 0 || v.is_sign_positive()) {
@@ -213,7 +213,7 @@ pub fn push_number(out: &mut Vec<u8>, v: f64) {
 }
 
 /// Appends a time in seconds, omitting a zero fraction.
-pub fn push_time(out: &mut Vec<u8>, ms: i64) {
+pub(super) fn push_time(out: &mut Vec<u8>, ms: i64) {
     let (seconds, fraction) = (ms / 1000, (ms % 1000).unsigned_abs());
     if ms < 0 && seconds == 0 {
         out.push(b'-');
@@ -226,7 +226,7 @@ pub fn push_time(out: &mut Vec<u8>, ms: i64) {
 }
 
 /// Appends a label set as an object. Unlike other strings, labels are not HTML-escaped.
-pub fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
+pub(super) fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
     out.push(b'{');
     for (i, (name, value)) in labels.iter().enumerate() {
         if i > 0 {

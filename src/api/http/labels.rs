@@ -27,7 +27,11 @@ use crate::model::{Labels, Matcher, MetadataRow, TenantId, TimeRange};
 use crate::query::{ActiveQuery, JobOutput, Querier, QueryJob, QueryKind};
 
 /// `GET|POST /api/v1/series`.
-pub async fn series(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn series(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     params.well_formed()?;
     if !params.has_plain("match[]") {
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
@@ -42,7 +46,11 @@ pub async fn series(State(app): State<App>, Tenant(tenant): Tenant, params: Para
 }
 
 /// `GET|POST /api/v1/labels`.
-pub async fn names(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn names(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (limit, range, selectors) = (params.limit()?, range(&params)?, selectors(&params)?);
     let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
         async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
@@ -51,7 +59,7 @@ pub async fn names(State(app): State<App>, Tenant(tenant): Tenant, params: Param
 }
 
 /// `GET /api/v1/label/<name>/values`.
-pub async fn values(
+pub(super) async fn values(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     LabelName(name): LabelName,
@@ -65,7 +73,7 @@ pub async fn values(
 }
 
 /// Extracts the label name from the path.
-pub struct LabelName(String);
+pub(super) struct LabelName(String);
 
 impl<S: Send + Sync> FromRequestParts<S> for LabelName {
     type Rejection = Response;
@@ -102,7 +110,11 @@ struct MetadataItem<'a> {
 }
 
 /// `GET /api/v1/metadata`.
-pub async fn metadata(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn metadata(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (limit, per_metric) = (number(&params, "limit")?, number(&params, "limit_per_metric")?);
     let (limit, per_metric) = (limit.filter(|n| *n >= 0), per_metric.filter(|n| *n > 0));
     let metric = params.get("metric").map(str::to_owned);

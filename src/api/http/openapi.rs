@@ -11,7 +11,7 @@ use super::reply::ApiError;
 const DOCUMENT: &str = include_str!("openapi.yaml");
 
 /// `GET /api/v1/openapi.yaml`. The document has the same meaning in OpenAPI 3.1 and 3.2.
-pub async fn openapi(params: Params) -> Result<Response, ApiError> {
+pub(super) async fn openapi(params: Params) -> Result<Response, ApiError> {
     let version = match params.get("openapi_version") {
         None | Some("3.1") => "3.1.0",
         Some("3.2") => "3.2.0",

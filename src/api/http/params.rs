@@ -22,7 +22,7 @@ use crate::promql::parser::PATTERN_BYTES;
 
 /// Decoded parameters in order: URL-encoded body, query string, multipart body.
 #[derive(Debug, Clone, Default)]
-pub struct Params {
+pub(super) struct Params {
     form: Form,
     /// Number of parameters that are not from a multipart body.
     plain: usize,
@@ -65,7 +65,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 
 impl Params {
     /// Fails if any parameter was malformed. Most routes skip this check, as in Prometheus.
-    pub fn well_formed(&self) -> Result<(), ApiError> {
+    pub(super) fn well_formed(&self) -> Result<(), ApiError> {
         match &self.form.problem {
             Some(problem) => Err(ApiError::new(ErrorType::BadData, format!("error parsing form values: {problem}"))),
             None => Ok(()),
@@ -73,38 +73,38 @@ impl Params {
     }
 
     /// Whether `name` is present outside a multipart body.
-    pub fn has_plain(&self, name: &str) -> bool {
+    pub(super) fn has_plain(&self, name: &str) -> bool {
         self.form.pairs[..self.plain].iter().any(|(n, _)| n == name)
     }
 
     /// The first value of `name`; an empty one counts as absent.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.form.pairs.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str()).filter(|v| !v.is_empty())
     }
 
     /// All values of `name`.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.form.pairs.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
     }
 
     /// Parses Unix seconds (fractions allowed) or RFC 3339 into milliseconds.
-    pub fn time(&self, name: &str) -> Result<Option<i64>, ApiError> {
+    pub(super) fn time(&self, name: &str) -> Result<Option<i64>, ApiError> {
         let wrong = |e| ApiError::parameter(name, format!("invalid time value for '{name}': {e}"));
         self.get(name).map(|v| parse_time(v).map_err(wrong)).transpose()
     }
 
     /// Parses a required time into milliseconds.
-    pub fn required_time(&self, name: &str) -> Result<i64, ApiError> {
+    pub(super) fn required_time(&self, name: &str) -> Result<i64, ApiError> {
         parse_time(self.get(name).unwrap_or_default()).map_err(|e| ApiError::parameter(name, e))
     }
 
     /// A duration in nanoseconds: seconds (fractions allowed) or Prometheus' form.
-    pub fn duration(&self, name: &str) -> Result<Option<i64>, ApiError> {
+    pub(super) fn duration(&self, name: &str) -> Result<Option<i64>, ApiError> {
         self.get(name).map(|v| parse_duration(v).map_err(|e| ApiError::parameter(name, e))).transpose()
     }
 
     /// Parses `limit`; 0 means unlimited.
-    pub fn limit(&self) -> Result<usize, ApiError> {
+    pub(super) fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(0) };
         match text.parse::<i64>() {
             Ok(n) => usize::try_from(n).map_err(|_| ApiError::parameter("limit", "limit must be non-negative")),
@@ -113,7 +113,7 @@ impl Params {
     }
 
     /// Parses each `match[]` selector into a list of matchers.
-    pub fn selectors(&self) -> Result<Vec<Vec<Matcher>>, String> {
+    pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, String> {
         let mut pattern_bytes = 0;
         self.all("match[]")
             .map(|text| {
@@ -132,7 +132,7 @@ impl Params {
 }
 
 /// Formats Go's error for an invalid integer, as Prometheus returns it. `conversion` names the `strconv` function.
-pub fn not_a_number(conversion: &str, text: &str, problem: &IntErrorKind) -> String {
+pub(super) fn not_a_number(conversion: &str, text: &str, problem: &IntErrorKind) -> String {
     let problem = match problem {
         IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
         _ => "invalid syntax",

@@ -20,7 +20,7 @@ const UNSAFE: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 /// Middleware for matched API routes: redirects non-canonical paths and rejects HEAD.
-pub async fn check(request: Request, next: Next) -> Response {
+pub(super) async fn check(request: Request, next: Next) -> Response {
     if let Some(response) = reject_or_redirect(request.method(), request.uri()) {
         return response;
     }
@@ -32,7 +32,7 @@ pub async fn check(request: Request, next: Next) -> Response {
 }
 
 /// Adds a fallback that resolves non-canonical and percent-encoded paths.
-pub fn with_path_normalisation(routes: Router, bases: &'static [&'static str]) -> Router {
+pub(super) fn with_path_normalisation(routes: Router, bases: &'static [&'static str]) -> Router {
     let known = routes.clone().fallback(not_found);
     routes.fallback(move |request: Request| async move {
         let (method, uri) = (request.method(), request.uri());
@@ -54,12 +54,12 @@ pub fn with_path_normalisation(routes: Router, bases: &'static [&'static str]) -
 }
 
 /// Prometheus' response to an unknown path.
-pub async fn not_found() -> Response {
+pub(super) async fn not_found() -> Response {
     (StatusCode::NOT_FOUND, "404 page not found\n").into_response()
 }
 
 /// Prometheus' response to an unsupported method.
-pub async fn method_not_allowed() -> Response {
+pub(super) async fn method_not_allowed() -> Response {
     (StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n").into_response()
 }
 

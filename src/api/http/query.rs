@@ -34,10 +34,14 @@ const NS_PER_MS: i128 = 1_000_000;
 const MAX_PARSE_BYTES: usize = 128 << 10;
 
 /// Warning added when `limit` truncates a result.
-pub const TRUNCATED: &str = "results truncated due to limit";
+pub(super) const TRUNCATED: &str = "results truncated due to limit";
 
 /// `GET|POST /api/v1/query`.
-pub async fn instant(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn instant(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let t = params.time("time")?.unwrap_or_else(|| app.queries.now_ms());
     let request = QueryRequest {
@@ -55,7 +59,11 @@ pub async fn instant(State(app): State<App>, Tenant(tenant): Tenant, params: Par
 }
 
 /// `GET|POST /api/v1/query_range`.
-pub async fn range(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn range(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     let (limit, stats_level) = (params.limit()?, StatsLevel::of(&params, app.queries.options().features));
     let (start, end) = (params.required_time("start")?, params.required_time("end")?);
     if end < start {
@@ -87,13 +95,13 @@ pub async fn range(State(app): State<App>, Tenant(tenant): Tenant, params: Param
 }
 
 /// `GET|POST /api/v1/format_query`.
-pub async fn format(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn format(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let ast = parse_parameter(&app, &params)?;
     Ok(success(&ast.pretty()))
 }
 
 /// `GET|POST /api/v1/parse_query`.
-pub async fn parse(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn parse(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let ast = parse_parameter(&app, &params)?;
     Ok(enveloped(ast.to_json(), &[], &[], None))
 }
@@ -103,7 +111,7 @@ fn parse_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
 }
 
 /// Parses the `query` parameter for endpoints that do not evaluate it.
-pub fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
+pub(super) fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
     let text = params.get("query").unwrap_or_default();
     if text.len() > MAX_PARSE_BYTES {
         return Err(format!("a query of {} bytes is too long for this API (limit {MAX_PARSE_BYTES})", text.len()));
@@ -171,7 +179,7 @@ fn truncate<T>(items: &mut Vec<T>, limit: usize) -> bool {
 }
 
 /// Maps a query error to an API error.
-pub fn query_error(error: &QueryError) -> ApiError {
+pub(super) fn query_error(error: &QueryError) -> ApiError {
     let error_type = match error {
         QueryError::Parse(_) => return ApiError::parameter("query", error),
         QueryError::RangeType(_) => return ApiError::parameter("query", error),

@@ -35,7 +35,7 @@ const CHUNKS_TYPE: HeaderValue =
     HeaderValue::from_static("application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse");
 
 /// `POST /api/v1/read`.
-pub async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: Bytes) -> Response {
+pub(super) async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: Bytes) -> Response {
     let (queries, form) = match decode(&body) {
         Ok(decoded) => decoded,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),

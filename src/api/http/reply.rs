@@ -20,7 +20,7 @@ const RETRY_AFTER_SECONDS: &str = "5";
 
 /// `errorType` of the Prometheus API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorType {
+pub(super) enum ErrorType {
     /// The request is invalid.
     BadData,
     /// The query could not be evaluated.
@@ -59,23 +59,23 @@ impl ErrorType {
 
 /// An error response of the JSON API.
 #[derive(Debug, Clone)]
-pub struct ApiError {
+pub(super) struct ApiError {
     pub error_type: ErrorType,
     pub message: String,
 }
 
 impl ApiError {
-    pub fn new(error_type: ErrorType, message: impl Into<String>) -> Self {
+    pub(super) fn new(error_type: ErrorType, message: impl Into<String>) -> Self {
         Self { error_type, message: message.into() }
     }
 
     /// An error for an invalid parameter.
-    pub fn parameter(name: &str, problem: impl std::fmt::Display) -> Self {
+    pub(super) fn parameter(name: &str, problem: impl std::fmt::Display) -> Self {
         Self::new(ErrorType::BadData, format!("invalid parameter \"{name}\": {problem}"))
     }
 
     /// Maps a storage or ingestion error to an API error.
-    pub fn of(error: &(impl HasKind + std::fmt::Display)) -> Self {
+    pub(super) fn of(error: &(impl HasKind + std::fmt::Display)) -> Self {
         let error_type = match error.kind() {
             Kind::Invalid => ErrorType::BadData,
             Kind::NotFound => ErrorType::NotFound,
@@ -103,7 +103,7 @@ impl IntoResponse for ApiError {
 }
 
 /// Builds the response to a failed write, in the plain text that remote write senders expect.
-pub fn write_error(kind: Kind, message: String) -> Response {
+pub(super) fn write_error(kind: Kind, message: String) -> Response {
     let status = match kind {
         Kind::Invalid => StatusCode::BAD_REQUEST,
         Kind::Limited => StatusCode::TOO_MANY_REQUESTS,
@@ -123,14 +123,14 @@ fn plain_error(status: StatusCode, message: String) -> Response {
 }
 
 /// Builds a plain-text error response for read endpoints outside the JSON API.
-pub fn read_error(error: &Error) -> Response {
+pub(super) fn read_error(error: &Error) -> Response {
     let api = ApiError::of(error);
     let (_, status) = api.error_type.parts();
     plain_error(status, api.message)
 }
 
 /// `{"status":"success","data":…}` around serialisable data.
-pub fn success(data: &impl Serialize) -> Response {
+pub(super) fn success(data: &impl Serialize) -> Response {
     match html_safe(data) {
         Ok(data) => enveloped(data, &[], &[], None),
         Err(e) => ApiError::new(ErrorType::Internal, format!("encode response: {e}")).into_response(),
@@ -138,12 +138,12 @@ pub fn success(data: &impl Serialize) -> Response {
 }
 
 /// A success response without a body (204).
-pub fn no_data() -> Response {
+pub(super) fn no_data() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
 /// Wraps incrementally encoded `data` in the envelope. `query` stays active until the response is sent.
-pub fn enveloped(
+pub(super) fn enveloped(
     data: impl ChunkedBody,
     warnings: &[String],
     infos: &[String],
@@ -182,7 +182,7 @@ fn json_response(status: StatusCode, body: Body) -> Response {
 }
 
 /// Encodes JSON like Go, which escapes `<`, `>`, `&`, U+2028 and U+2029 for use in HTML.
-pub fn html_safe(data: &impl Serialize) -> serde_json::Result<String> {
+pub(super) fn html_safe(data: &impl Serialize) -> serde_json::Result<String> {
     let mut out = Vec::new();
     push_html_safe(&mut out, data)?;
     // The serializer writes nothing but UTF-8.
@@ -190,7 +190,7 @@ pub fn html_safe(data: &impl Serialize) -> serde_json::Result<String> {
 }
 
 /// Like [`html_safe`], but appends to `out`.
-pub fn push_html_safe(out: &mut Vec<u8>, data: &impl Serialize) -> serde_json::Result<()> {
+pub(super) fn push_html_safe(out: &mut Vec<u8>, data: &impl Serialize) -> serde_json::Result<()> {
     data.serialize(&mut serde_json::Serializer::with_formatter(out, HtmlSafe))
 }
 

@@ -79,12 +79,12 @@ fn shown(groups: &BTreeMap<String, Vec<Group>>) -> Response {
 
 /// Lists a tenant's groups. Returns an empty map if there are none, as Mimir does: Alloy treats 404 as a failure and
 /// then uploads no rules.
-pub async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     Ok(shown(&groups(&app, &tenant).await?))
 }
 
 /// The groups of a namespace.
-pub async fn namespace(
+pub(super) async fn namespace(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
@@ -94,7 +94,7 @@ pub async fn namespace(
     Ok(if groups.is_empty() { not_found("no rule groups found") } else { shown(&groups) })
 }
 
-pub async fn group(
+pub(super) async fn group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path((namespace, name)): Path<(String, String)>,
@@ -110,7 +110,7 @@ fn accepted() -> Response {
 }
 
 /// Creates or replaces a group in a namespace.
-pub async fn set(
+pub(super) async fn set(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
@@ -174,7 +174,7 @@ async fn remove(app: &App, command: DeleteGroups, none: &str) -> Result<Response
     }
 }
 
-pub async fn delete_group(
+pub(super) async fn delete_group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path((namespace, name)): Path<(String, String)>,
@@ -184,7 +184,7 @@ pub async fn delete_group(
 }
 
 /// Removes a namespace.
-pub async fn clear(
+pub(super) async fn clear(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
@@ -194,7 +194,7 @@ pub async fn clear(
 }
 
 /// `POST /-/reload`: reloads this node's configuration and rule files. The rules then apply to the whole cluster.
-pub async fn reload(State(app): State<App>) -> Response {
+pub(super) async fn reload(State(app): State<App>) -> Response {
     match app.rules.files.reload(&app.ingest.config, &app.rules.tools.client).await {
         Ok(()) => {
             "Reloaded. The log lists the changes, warnings, and the settings that need a restart.\n".into_response()

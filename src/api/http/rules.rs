@@ -80,7 +80,11 @@ impl<'a> RuleFilter<'a> {
 }
 
 /// `GET /api/v1/rules`.
-pub async fn rules(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn rules(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
     params.well_formed()?;
     let (filter, page) = (RuleFilter::of(&params)?, Pagination::of(&params)?);
     app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
@@ -278,7 +282,7 @@ fn format_value(value: &Sample) -> String {
 }
 
 /// `GET /api/v1/alerts`: pending and firing alerts.
-pub async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.tools.client.state.read();
@@ -299,7 +303,7 @@ pub async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Re
 }
 
 /// `GET /api/v1/alertmanagers`.
-pub async fn alertmanagers(State(app): State<App>) -> Response {
+pub(super) async fn alertmanagers(State(app): State<App>) -> Response {
     let shown = |urls: Vec<String>| urls.into_iter().map(|url| json!({ "url": url })).collect::<Vec<_>>();
     let [active, dropped] = app.rules.tools.notifier.alertmanagers().map(shown);
     success(&json!({"activeAlertmanagers": active, "droppedAlertmanagers": dropped}))

@@ -53,18 +53,18 @@ struct SearchRequest {
 }
 
 /// `GET|POST /api/v1/search/metric_names`.
-pub async fn metric_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn metric_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     let metadata = flag(&params, "include_metadata", false)?;
     respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), metadata).await
 }
 
 /// `GET|POST /api/v1/search/label_names`.
-pub async fn label_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn label_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     respond(&app, tenant, &params, "label_names", SearchTarget::Names, false).await
 }
 
 /// `GET|POST /api/v1/search/label_values`.
-pub async fn label_values(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn label_values(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     let label = params.get("label").ok_or_else(|| bad("missing required parameter \"label\""))?;
     respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), false).await
 }

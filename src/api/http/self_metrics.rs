@@ -20,7 +20,7 @@ use crate::proto::client::{Histogram, LabelPair, Metric, MetricFamily, MetricTyp
 
 /// `GET /api/v1/status/self_metrics`, optionally filtered by `metric_name_pattern`. Metrics about other tenants are
 /// visible only to the operator tenant.
-pub async fn self_metrics(
+pub(super) async fn self_metrics(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     params: Params,

@@ -15,7 +15,7 @@ use crate::promql::exec::result::QueryStats;
 use crate::query::ActiveQuery;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StatsLevel {
+pub(super) enum StatsLevel {
     None,
     /// Totals for the whole query.
     Total,
@@ -25,7 +25,7 @@ pub enum StatsLevel {
 
 impl StatsLevel {
     /// The requested level, limited by the enabled features.
-    pub fn of(params: &Params, features: Features) -> Self {
+    pub(super) fn of(params: &Params, features: Features) -> Self {
         match params.get("stats") {
             None => Self::None,
             Some("all") if features.has(Feature::PerStepStats) => Self::All,
@@ -35,13 +35,13 @@ impl StatsLevel {
 }
 
 /// Returns a deprecation warning for values other than `true` and `all`, which still enable statistics.
-pub fn warning(params: &Params) -> Option<String> {
+pub(super) fn warning(params: &Params) -> Option<String> {
     let value = params.get("stats").filter(|value| !matches!(*value, "true" | "all"))?;
     let deprecated = "is deprecated and will be rejected in the next major release";
     Some(format!("value {} for parameter \"stats\" {deprecated}, use \"true\" or \"all\"", Quoted(value)))
 }
 
-pub fn to_json(active: &ActiveQuery, stats: &QueryStats, level: StatsLevel) -> String {
+pub(super) fn to_json(active: &ActiveQuery, stats: &QueryStats, level: StatsLevel) -> String {
     let (cost, fetched) = (*active.cost.lock(), active.fetched.totals());
     let evaluation = cost.prepare + cost.evaluate;
     let mut samples = serde_json::Map::new();

@@ -32,7 +32,7 @@ const MAX_LIMIT: usize = 10_000;
 const PROMETHEUS_VERSION: &str = "3.14.0";
 
 /// `GET /api/v1/status/buildinfo`.
-pub async fn buildinfo() -> Response {
+pub(super) async fn buildinfo() -> Response {
     success(&json!({
         "application": "Metrolith",
         "applicationVersion": env!("CARGO_PKG_VERSION"),
@@ -52,12 +52,12 @@ pub async fn buildinfo() -> Response {
 }
 
 /// `GET /api/v1/status/config`.
-pub async fn config(State(app): State<App>) -> Response {
+pub(super) async fn config(State(app): State<App>) -> Response {
     success(&json!({ "yaml": app.ingest.config.to_yaml() }))
 }
 
 /// `GET /api/v1/status/ha_tracker`: the elected replica of each HA pair.
-pub async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let client = &app.rules.tools.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));
@@ -74,18 +74,18 @@ pub async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Resul
 }
 
 /// `GET /config`, as in Mimir: the configuration as a YAML file, with per-tenant overrides.
-pub async fn config_file(State(app): State<App>) -> Response {
+pub(super) async fn config_file(State(app): State<App>) -> Response {
     let yaml = app.ingest.config.to_yaml_with_overrides();
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], yaml).into_response()
 }
 
 /// `GET /api/v1/status/flags`.
-pub async fn flags(State(app): State<App>) -> Response {
+pub(super) async fn flags(State(app): State<App>) -> Response {
     success(&app.ingest.config.to_flags())
 }
 
 /// `GET /api/v1/status/runtimeinfo`: fields that only a Go program has are left empty.
-pub async fn runtimeinfo(State(app): State<App>) -> Response {
+pub(super) async fn runtimeinfo(State(app): State<App>) -> Response {
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));
     let (started, (is_loaded, loaded_s)) = (time(app.about.started_ms), app.rules.files.metrics.last_reload());
     let loaded = if loaded_s > 0.0 { time((loaded_s * 1e3) as i64) } else { started.clone() };
@@ -107,12 +107,12 @@ pub async fn runtimeinfo(State(app): State<App>) -> Response {
 }
 
 /// `GET /api/v1/status/walreplay`: always zero, because the API is served only after the log is replayed.
-pub async fn walreplay() -> Response {
+pub(super) async fn walreplay() -> Response {
     success(&json!({"min": 0, "max": 0, "current": 0}))
 }
 
 /// `GET /api/v1/features`.
-pub async fn features(State(app): State<App>) -> Response {
+pub(super) async fn features(State(app): State<App>) -> Response {
     let options = app.queries.parse_options();
     let on = |feature| app.queries.options().features.has(feature);
     let functions: BTreeMap<&str, bool> =
@@ -155,7 +155,7 @@ pub async fn features(State(app): State<App>) -> Response {
 }
 
 /// `GET /api/v1/status/tsdb`.
-pub async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
+pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
     let top = top(&params)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found = app.queries.look_up(job, move |querier, active| {
@@ -192,7 +192,7 @@ fn top(params: &Params) -> Result<usize, ApiError> {
 }
 
 /// `GET /api/v1/status/tsdb/blocks`.
-pub async fn blocks(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn blocks(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found =
         app.queries.look_up(job, |querier, active| querier.blocks_of(&active.job.tenant, &active.budget).boxed());

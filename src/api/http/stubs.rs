@@ -10,21 +10,21 @@ use serde_json::json;
 use super::reply::success;
 
 /// `GET /api/v1/targets`.
-pub async fn targets() -> Response {
+pub(super) async fn targets() -> Response {
     success(&json!({"activeTargets": [], "droppedTargets": [], "droppedTargetCounts": {}}))
 }
 
 /// `GET /api/v1/targets/metadata`.
-pub async fn targets_metadata() -> Response {
+pub(super) async fn targets_metadata() -> Response {
     success(&json!([]))
 }
 
 /// `GET /api/v1/scrape_pools`.
-pub async fn scrape_pools() -> Response {
+pub(super) async fn scrape_pools() -> Response {
     success(&json!({"scrapePools": []}))
 }
 
 /// `GET /api/v1/notifications`.
-pub async fn notifications() -> Response {
+pub(super) async fn notifications() -> Response {
     success(&json!([]))
 }

@@ -19,10 +19,10 @@ use super::reply::{ApiError, ErrorType};
 use crate::model::TenantId;
 
 /// The header that names the tenant.
-pub const TENANT_HEADER: &str = "x-scope-orgid";
+pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
 
 /// The tenant of a request.
-pub struct Tenant(pub TenantId);
+pub(super) struct Tenant(pub TenantId);
 
 impl<S: Send + Sync> FromRequestParts<S> for Tenant {
     type Rejection = ApiError;

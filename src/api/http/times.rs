@@ -18,7 +18,7 @@ pub(super) const MAX_TIME: &str = "292277025-08-18T07:12:54.999999999Z";
 const TIME_BOUNDS_MS: (i64, i64) = (i64::MIN / 4, i64::MAX / 4);
 
 /// Parses Unix seconds or RFC 3339 into milliseconds, clamped so that adding a step or lookback never overflows.
-pub fn parse_time(text: &str) -> Result<i64, String> {
+pub(super) fn parse_time(text: &str) -> Result<i64, String> {
     if let Some(seconds) = parse_float(text) {
         // Round the fraction separately: scaling it together with the seconds would lose its last digits.
         let (whole, fraction) = (seconds.trunc(), (seconds.fract() * 1000.0).round());
@@ -88,7 +88,7 @@ fn after<'a, 'b>(rest: &'a mut &'b [u8], expected: u8) -> Option<&'a mut &'b [u8
 }
 
 /// Parses seconds or a Prometheus duration into nanoseconds.
-pub fn parse_duration(text: &str) -> Result<i64, String> {
+pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
     let wrong = || format!("cannot parse {} to a valid duration", Quoted(text));
     if let Some(seconds) = parse_float(text) {
         let ns = seconds * 1e9;

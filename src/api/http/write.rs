@@ -34,7 +34,7 @@ const HISTOGRAMS: &str = "x-prometheus-remote-write-histograms-written";
 const EXEMPLARS: &str = "x-prometheus-remote-write-exemplars-written";
 
 /// `POST /api/v1/write` and its aliases.
-pub async fn remote_write(
+pub(super) async fn remote_write(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     client: Option<Extension<ClientAddress>>,

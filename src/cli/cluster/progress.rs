@@ -26,7 +26,7 @@ pub(super) enum ChangeGoal {
 
 impl ChangeGoal {
     /// Describes the remaining work; `None` once the goal is reached.
-    pub fn remaining(&self, view: &ClusterStatus) -> Option<String> {
+    pub(super) fn remaining(&self, view: &ClusterStatus) -> Option<String> {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;

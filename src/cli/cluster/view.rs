@@ -70,7 +70,7 @@ pub(super) struct ReportedReplica {
 }
 
 impl ReportedNode {
-    pub fn is_unreachable(&self) -> bool {
+    pub(super) fn is_unreachable(&self) -> bool {
         self.answers == Some(false)
     }
 
@@ -78,19 +78,19 @@ impl ReportedNode {
         self.status == "active" && !self.is_unreachable()
     }
 
-    pub fn release(&self) -> &str {
+    pub(super) fn release(&self) -> &str {
         protocol::release_of(&self.version)
     }
 
     /// The node's protocol level. A server that predates levels leaves it in the version string.
-    pub fn level(&self) -> u32 {
+    pub(super) fn level(&self) -> u32 {
         self.protocol_level.unwrap_or_else(|| protocol::level_of(&self.version))
     }
 }
 
 impl ClusterStatus {
     /// A line for each node whose clock is wrong.
-    pub fn wrong_clocks(&self) -> String {
+    pub(super) fn wrong_clocks(&self) -> String {
         let mut out = String::new();
         for node in &self.nodes {
             let off = node.clock_offset_seconds.unwrap_or_default();
@@ -115,33 +115,33 @@ impl ReportedGroup {
     }
 
     /// The nodes that have a copy.
-    pub fn member_nodes(&self) -> BTreeSet<u64> {
+    pub(super) fn member_nodes(&self) -> BTreeSet<u64> {
         let members = self.members.as_ref().map(|members| members.iter().map(|member| member.node).collect());
         members.unwrap_or_else(|| self.placement_nodes())
     }
 
-    pub fn is_moving(&self) -> bool {
+    pub(super) fn is_moving(&self) -> bool {
         self.member_nodes() != self.placement_nodes()
     }
 }
 
 impl ClusterStatus {
-    pub fn node(&self, id_or_name: &str) -> Option<&ReportedNode> {
+    pub(super) fn node(&self, id_or_name: &str) -> Option<&ReportedNode> {
         let named = self.nodes.iter().find(|node| node.name == id_or_name);
         named.or_else(|| self.nodes.iter().find(|node| node.id.to_string() == id_or_name))
     }
 
     /// The shards, without meta.
-    pub fn shard_groups(&self) -> impl Iterator<Item = &ReportedGroup> {
+    pub(super) fn shard_groups(&self) -> impl Iterator<Item = &ReportedGroup> {
         self.groups.iter().filter(|group| group.shard.is_some())
     }
 
-    pub fn eligible_nodes(&self) -> impl Iterator<Item = &ReportedNode> {
+    pub(super) fn eligible_nodes(&self) -> impl Iterator<Item = &ReportedNode> {
         self.nodes.iter().filter(|node| node.accepts_replicas())
     }
 
     /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
-    pub fn shortages(&self) -> String {
+    pub(super) fn shortages(&self) -> String {
         let wanted = copies::desired(self.replication);
         let unreachable: BTreeMap<u64, &str> =
             self.nodes.iter().filter(|node| node.is_unreachable()).map(|node| (node.id, node.name.as_str())).collect();
@@ -178,7 +178,7 @@ impl ClusterStatus {
     }
 
     /// Returns the shards that would lose copies without these nodes. Servers of earlier releases do not check this.
-    pub fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
+    pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
         let wanted = copies::desired(self.replication);
@@ -191,7 +191,7 @@ impl ClusterStatus {
     }
 
     /// The protocol level of the cluster, and which nodes keep it from being higher.
-    pub fn levels(&self) -> String {
+    pub(super) fn levels(&self) -> String {
         let levels = || self.nodes.iter().map(ReportedNode::level);
         let all = self.protocol_level.or_else(|| levels().min()).unwrap_or(0);
         let newest = levels().max().unwrap_or(0);

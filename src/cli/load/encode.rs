@@ -22,7 +22,7 @@ const ALL_FIELDS: [TargetField; FIELDS] = [
 ];
 
 /// Encodes requests, one at a time.
-pub struct RequestEncoder {
+pub(super) struct RequestEncoder {
     protocol: Protocol,
     message: Vec<u8>,
     series: Vec<u8>,
@@ -43,7 +43,7 @@ enum ValueRef {
 }
 
 impl RequestEncoder {
-    pub fn new(protocol: Protocol, workload: &Workload) -> Self {
+    pub(super) fn new(protocol: Protocol, workload: &Workload) -> Self {
         let mut numbers = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
         bytes_field(&mut symbols, 4, b"");
@@ -72,7 +72,7 @@ impl RequestEncoder {
     }
 
     /// The compressed request with one sample at `t` (milliseconds) of each series of `range`.
-    pub fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
+    pub(super) fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
         match self.protocol {
             Protocol::V1 => self.encode_v1(workload, range, t),
             Protocol::V2 => self.encode_v2(workload, range, t),

@@ -25,7 +25,7 @@ use crate::env::Clock;
 use crate::ingest::decode::Protocol;
 
 /// State shared by all workers.
-pub struct LoadRun {
+pub(super) struct LoadRun {
     /// Write endpoints; one is used at a time.
     pub urls: Vec<Url>,
     /// Index of the current URL, modulo their number.
@@ -69,7 +69,7 @@ enum SendOutcome {
 
 impl LoadRun {
     /// Runs one worker, which sends its share of each scrape's batches.
-    pub async fn work(self: Arc<Self>, worker: u64) -> anyhow::Result<()> {
+    pub(super) async fn work(self: Arc<Self>, worker: u64) -> anyhow::Result<()> {
         let mut encoder = RequestEncoder::new(self.protocol, &self.workload);
         let batches = self.series.div_ceil(self.batch);
         // Spread over the interval, as scrapes of real targets are.

@@ -15,7 +15,7 @@ use crate::cli::columns::printable;
 
 /// Latencies in buckets 1/32 of a power of two wide.
 #[derive(Debug, Clone)]
-pub struct Latencies {
+pub(super) struct Latencies {
     buckets: Vec<u64>,
     count: u64,
     max: u64,
@@ -61,7 +61,7 @@ impl Latencies {
 
 /// Counters of a run.
 #[derive(Debug, Default)]
-pub struct LoadStats {
+pub(super) struct LoadStats {
     acked: AtomicU64,
     rejected: AtomicU64,
     lost: AtomicU64,
@@ -75,7 +75,7 @@ pub struct LoadStats {
 
 impl LoadStats {
     /// Records an acknowledged request of `samples`, of which `rejected` were permanently rejected.
-    pub fn acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
+    pub(super) fn acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
         self.acked.fetch_add(samples - rejected, Ordering::Relaxed);
         self.rejected.fetch_add(rejected, Ordering::Relaxed);
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -84,25 +84,25 @@ impl LoadStats {
     }
 
     /// Records an abandoned request of `samples`.
-    pub fn lost(&self, samples: u64, reason: &str) {
+    pub(super) fn lost(&self, samples: u64, reason: &str) {
         self.lost.fetch_add(samples, Ordering::Relaxed);
         self.error(reason);
     }
 
     /// Counts a request that the server rejected as a whole.
-    pub fn rejected(&self, samples: u64, reason: &str) {
+    pub(super) fn rejected(&self, samples: u64, reason: &str) {
         self.rejected.fetch_add(samples, Ordering::Relaxed);
         self.error(reason);
     }
 
     /// Records a failed request that will be retried.
-    pub fn retried(&self, reason: &str) {
+    pub(super) fn retried(&self, reason: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);
         self.error(reason);
     }
 
     /// Records a scrape that began after the next one was due.
-    pub fn late(&self) {
+    pub(super) fn late(&self) {
         self.late.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -111,12 +111,12 @@ impl LoadStats {
     }
 
     /// Records the error message of a partial rejection.
-    pub fn record_rejection(&self, reason: &str) {
+    pub(super) fn record_rejection(&self, reason: &str) {
         self.error(reason);
     }
 
     /// Returns the progress line and the acknowledged sample count. `before` is that count as of `since` ago.
-    pub fn line(&self, series: u64, before: u64, since: Duration) -> (String, u64) {
+    pub(super) fn line(&self, series: u64, before: u64, since: Duration) -> (String, u64) {
         let acked = self.acked.load(Ordering::Relaxed);
         let rate = (acked - before) as f64 / since.as_secs_f64().max(1e-3);
         let p99 = self.latencies.lock().quantile_ms(0.99);
@@ -128,7 +128,7 @@ impl LoadStats {
         (line, acked)
     }
 
-    pub fn report(&self, series: u64, elapsed: Duration) -> LoadReport {
+    pub(super) fn report(&self, series: u64, elapsed: Duration) -> LoadReport {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         let latencies = self.latencies.lock();
         let seconds = elapsed.as_secs_f64();
@@ -156,7 +156,7 @@ impl LoadStats {
 
 /// Latencies of acknowledged requests in milliseconds, including retries.
 #[derive(Debug, Clone, Serialize)]
-pub struct Quantiles {
+pub(crate) struct Quantiles {
     pub p50: f64,
     pub p90: f64,
     pub p99: f64,
@@ -165,7 +165,7 @@ pub struct Quantiles {
 
 /// The result of a load run.
 #[derive(Debug, Clone, Serialize)]
-pub struct LoadReport {
+pub(crate) struct LoadReport {
     pub series: u64,
     /// Duration of the run.
     pub seconds: f64,

@@ -24,7 +24,7 @@ use crate::model::Labels;
 const QUERY_CONCURRENCY: usize = 4;
 
 #[derive(Default)]
-pub struct VerifyReport {
+pub(super) struct VerifyReport {
     /// Series with at least one acknowledged sample.
     pub series: u64,
     /// Samples returned by the server.
@@ -93,7 +93,7 @@ struct MatrixSeries {
 }
 
 /// Checks that `server` has every sample in the ack log.
-pub async fn verify(
+pub(super) async fn verify(
     client: &reqwest::Client,
     server: &str,
     tenant: Option<&str>,

@@ -19,7 +19,7 @@ const PODS_PER_MACHINE: usize = 4;
 const LIFETIME_SECONDS: i64 = 7 * 86_400;
 
 /// All series of a run.
-pub struct Workload {
+pub(crate) struct Workload {
     seed: u64,
     /// The series of one machine and its pods, each as the target's index in the block and the slot.
     block: Vec<(u32, SeriesSlot)>,
@@ -46,7 +46,7 @@ impl TargetLabels {
 }
 
 impl Workload {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut block: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
         for pod in 1..=PODS_PER_MACHINE as u32 {
             block.extend(service().into_iter().map(|slot| (pod, slot)));
@@ -55,7 +55,7 @@ impl Workload {
     }
 
     /// Labels of series `i`.
-    pub fn labels(&self, i: u64) -> Labels {
+    pub(crate) fn labels(&self, i: u64) -> Labels {
         let (slot, number) = self.slot(i);
         let mut target = TargetLabels::default();
         self.describe(number, &mut target);
@@ -63,7 +63,7 @@ impl Workload {
     }
 
     /// Value of series `i` at `t` (milliseconds).
-    pub fn value(&self, i: u64, t: i64) -> f64 {
+    pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
         let (slot, number) = self.slot(i);
         // Series of one histogram draw the same numbers, so that its buckets are cumulative.
         let series_hash = self.draw(number, slot.group.into(), 0);

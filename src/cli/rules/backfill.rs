@@ -22,7 +22,7 @@ use crate::env::{Clock, SystemClock};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the job and waits for it to finish.
-pub fn backfill(args: &BackfillArgs) -> ExitCode {
+pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
     finish(run(async {
         let now_ms = SystemClock::new().now_ms();
         let parse_time = |flag: &str, text: &String| {

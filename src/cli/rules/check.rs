@@ -11,7 +11,7 @@ use crate::rules::file::{FileOptions, RuleFile, read};
 /// Exit code for lint findings with `--lint-fatal`.
 const LINT_FAILED: u8 = 3;
 
-pub fn run(args: &CheckArgs) -> ExitCode {
+pub(super) fn run(args: &CheckArgs) -> ExitCode {
     let (mut has_errors, mut has_findings) = (false, false);
     let files: Vec<(String, std::io::Result<String>)> = match args.files.is_empty() {
         true => {

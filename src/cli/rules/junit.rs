@@ -2,7 +2,7 @@
 
 /// The tests of a file.
 #[derive(Debug, Default)]
-pub struct JunitSuite {
+pub(super) struct JunitSuite {
     /// The tests, in file order.
     pub cases: Vec<JunitCase>,
     /// The error that prevented the tests from running.
@@ -10,7 +10,7 @@ pub struct JunitSuite {
 }
 
 #[derive(Debug)]
-pub struct JunitCase {
+pub(super) struct JunitCase {
     /// Empty for an unnamed test.
     pub name: String,
     pub failures: Vec<String>,
@@ -18,12 +18,12 @@ pub struct JunitCase {
 
 impl JunitSuite {
     /// A suite for a file that could not be loaded.
-    pub fn broken(message: String) -> Self {
+    pub(super) fn broken(message: String) -> Self {
         Self { cases: Vec::new(), error: Some(message) }
     }
 
     /// All test failures, and the suite's error if it has one.
-    pub fn failures(&self) -> impl Iterator<Item = &String> {
+    pub(super) fn failures(&self) -> impl Iterator<Item = &String> {
         self.cases.iter().flat_map(|case| &case.failures).chain(&self.error)
     }
 }
@@ -46,7 +46,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Builds the XML report for all files.
-pub fn xml(suites: &[(String, JunitSuite)]) -> String {
+pub(super) fn xml(suites: &[(String, JunitSuite)]) -> String {
     let mut out = String::from("<testsuites>\n");
     for (name, suite) in suites {
         let (tests, errors) = (suite.cases.len(), u8::from(suite.error.is_some()));

@@ -35,7 +35,7 @@ pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 }
 
 /// Shows the groups of a cluster.
-pub fn list(args: &ServerArgs) -> ExitCode {
+pub(super) fn list(args: &ServerArgs) -> ExitCode {
     finish(run(async {
         for ((namespace, name), group) in RulesClient::new(args)?.groups().await? {
             println!("{}/{}: {} rules", printable(&namespace), printable(&name), group.rules.len());
@@ -45,7 +45,7 @@ pub fn list(args: &ServerArgs) -> ExitCode {
 }
 
 /// Syncs the cluster's rule groups with the files, or only prints the changes.
-pub fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
+pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
     finish(run(async {
         let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, groups_of(args)?);
         let mut existing = server.groups().await?;

@@ -11,7 +11,7 @@ use crate::rules::file::{self, FileOptions, Group};
 use crate::rules::unit_test::{RunOptions, read, run as run_test};
 
 /// Runs the tests of all files.
-pub fn run(args: &TestArgs) -> ExitCode {
+pub(super) fn run(args: &TestArgs) -> ExitCode {
     let patterns: Result<Vec<Search>, _> = args.run.iter().map(|pattern| Search::new(pattern)).collect();
     let patterns = match patterns {
         Ok(patterns) => patterns,

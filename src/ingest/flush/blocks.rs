@@ -22,7 +22,7 @@ use crate::store::layout::DataFile;
 const RAW: &str = "raw";
 
 /// A tenant's block, ready to be uploaded.
-pub struct FlushBlock {
+pub(crate) struct FlushBlock {
     pub tenant: TenantId,
     /// Catalog entry and contents of each file.
     pub files: Vec<(AddFile, Bytes)>,
@@ -30,7 +30,7 @@ pub struct FlushBlock {
 }
 
 /// Builds the blocks of a window. CPU-intensive: run it on a blocking thread.
-pub fn build(
+pub(crate) fn build(
     snapshot: WindowSnapshot,
     name: BlockName,
     shard: ShardId,

@@ -19,7 +19,7 @@ use crate::raft::RaftError;
 
 /// The result of one attempt to append to a replica, local or remote.
 #[derive(Debug)]
-pub enum AttemptResult {
+pub(crate) enum AttemptResult {
     /// All rows are durable or counted as rejected.
     Stored(WriteOutcome),
     /// The rows were routed with an outdated shard map.
@@ -37,7 +37,7 @@ pub enum AttemptResult {
 
 impl AttemptResult {
     /// Classifies the result of an append to the local replica.
-    pub fn from_local(appended: Result<WriteOutcome, IngestError>) -> Self {
+    pub(crate) fn from_local(appended: Result<WriteOutcome, IngestError>) -> Self {
         let e = match appended {
             Ok(outcome) => return Self::Stored(outcome),
             Err(IngestError::Raft(e)) => e,
@@ -54,7 +54,7 @@ impl AttemptResult {
     }
 
     /// Classifies the response from `node`, or the transport error.
-    pub fn from_remote(shard: ShardId, node: NodeId, result: Result<AppendReply, PeerError>) -> Self {
+    pub(crate) fn from_remote(shard: ShardId, node: NodeId, result: Result<AppendReply, PeerError>) -> Self {
         let retry = |retry_reason, leader, message| Self::Retry { retry_reason, leader, message };
         let response = match result {
             Ok(response) => response,
@@ -83,7 +83,7 @@ impl AttemptResult {
 }
 
 /// Encodes an outcome as an RPC response.
-pub fn response(outcome: &WriteOutcome) -> AppendReply {
+pub(crate) fn response(outcome: &WriteOutcome) -> AppendReply {
     let rejected =
         outcome.rejected.iter().map(|(reason, samples)| Rejected { reason: reason.as_str().into(), samples });
     let first = outcome.rejected.first();
@@ -114,7 +114,7 @@ fn outcome_of(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
 }
 
 /// Encodes an error as an RPC failure.
-pub fn failure(e: &IngestError) -> Failure {
+pub(crate) fn failure(e: &IngestError) -> Failure {
     let kind = match e {
         IngestError::Raft(e) => return Failure::from(e),
         IngestError::Overloaded(_) => Wire::Limited,

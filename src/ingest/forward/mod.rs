@@ -1,7 +1,7 @@
 //! Routes rows to their shards' leaders (`distributor`), and receives rows from other nodes (`receive`).
 
-pub mod attempt;
-pub mod distributor;
-pub mod receive;
-pub mod route;
+pub(crate) mod attempt;
+pub(crate) mod distributor;
+pub(crate) mod receive;
+pub(crate) mod route;
 pub mod rows;

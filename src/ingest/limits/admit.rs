@@ -18,7 +18,7 @@ const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
 /// `rejected`. Returns the timestamp of the oldest remaining sample, or `i64::MAX` if there is none.
-pub fn admit(
+pub(crate) fn admit(
     batch: &mut Batch,
     limits: &Limits,
     (now_ms, retention_start_ms): (i64, i64),

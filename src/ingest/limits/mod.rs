@@ -1,9 +1,9 @@
 //! Admission of writes: the node's capacity, tenants' rates and series limits, HA pairs, and label and time checks.
 
-pub mod admit;
-pub mod gate;
-pub mod ha;
-pub mod rates;
-pub mod sender_clocks;
+pub(crate) mod admit;
+pub(crate) mod gate;
+pub(crate) mod ha;
+pub(crate) mod rates;
+pub(crate) mod sender_clocks;
 pub mod series_budget;
-pub mod series_quota;
+pub(crate) mod series_quota;

@@ -44,10 +44,11 @@ const EVICTION_THRESHOLD: usize = 1000;
 const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
-pub type SendQuotaRequest = Arc<dyn Fn(NodeId, RoomRequest) -> BoxFuture<'static, Option<RoomReply>> + Send + Sync>;
+pub(crate) type SendQuotaRequest =
+    Arc<dyn Fn(NodeId, RoomRequest) -> BoxFuture<'static, Option<RoomReply>> + Send + Sync>;
 
 /// Sends quota requests over the peer connections.
-pub fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
+pub(crate) fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
     Arc::new(move |node, request| {
         let peers = peers.clone();
         Box::pin(async move { peers.series_quota(node, request, RPC_TIMEOUTS[0]).await.ok() })
@@ -177,11 +178,6 @@ impl SeriesQuotas {
             return RoomReply { granted: self.decide(&tenant, &request).await, ..RoomReply::default() };
         }
         self.local_usage(&tenant)
-    }
-
-    /// A tenant's active and reserved series in the shards led here.
-    pub fn active_here(&self, tenant: &TenantId) -> u64 {
-        self.local_usage(tenant).active
     }
 
     /// The tenant's candidate coordinators in rank order: this node and all reachable ones. Every node computes the

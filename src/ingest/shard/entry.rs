@@ -78,11 +78,6 @@ impl SectionBuilder {
         SeriesRef::New(self.new_count as u32 - 1)
     }
 
-    /// Number of series declared by their labels.
-    pub fn new_series_count(&self) -> u64 {
-        self.new_count
-    }
-
     /// Number of float and histogram rows.
     pub fn rows(&self) -> u64 {
         self.floats + self.histogram_count

@@ -159,7 +159,7 @@ impl Shard {
             let Some(late) = refused.get(&row.hash) else { continue };
             outcome.rejected.add(Reason::SampleOutOfOrder, late.len() as u64, || {
                 let window = format_duration_ms(limit);
-                let series = show(batch.labels_of(row));
+                let series = describe(batch.labels_of(row));
                 format!("{series} has newer samples, and limits.out_of_order_time_window is {window}")
             });
         }
@@ -307,7 +307,7 @@ async fn reserve_new_series(
             let row = &request.batch.series[index as usize];
             let samples = (row.samples.len() + row.histograms.len()) as u64;
             outcome.rejected.add(Reason::HeadFull, samples, || {
-                let series = show(request.batch.labels_of(row));
+                let series = describe(request.batch.labels_of(row));
                 format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
             });
         }
@@ -346,7 +346,7 @@ fn declare_new_series(
             None => {
                 let samples = (row.samples.len() + row.histograms.len()) as u64;
                 outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || {
-                    let (limit, series) = (request.series_limit, show(labels(*index)));
+                    let (limit, series) = (request.series_limit, describe(labels(*index)));
                     format!("limit of {limit} active series (limits.max_global_series_per_user) reached by {series}")
                 });
             }
@@ -400,7 +400,7 @@ fn tally_samples(
             RowRejection::TooManyWindows => Reason::TooManyWindows,
         };
         outcome.rejected.add(reason, 1, || {
-            let labels = show(batch.labels_of(&batch.series[origin.series as usize]));
+            let labels = describe(batch.labels_of(&batch.series[origin.series as usize]));
             match rejection {
                 RowRejection::Conflict => {
                     format!("another value is stored for this timestamp of {labels}: {}", origin.t)
@@ -429,11 +429,7 @@ fn origins(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
 }
 
 fn too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
-    let labels = show(request.batch.labels_of(row));
+    let labels = describe(request.batch.labels_of(row));
     let window = format_duration_ms(request.out_of_order_ms);
     format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")
-}
-
-fn show(canonical: &str) -> String {
-    describe(canonical)
 }

@@ -15,13 +15,13 @@ use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
 
 /// Copies per shard given enough nodes: `replication`, rounded down to an odd number.
-pub fn desired(replication: u32) -> usize {
+pub(crate) fn desired(replication: u32) -> usize {
     odd(replication.max(1) as usize)
 }
 
 /// Shards that would lose copies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shortage {
+pub(crate) struct Shortage {
     pub shards: BTreeSet<(Epoch, ShardId)>,
     /// The highest copy count among these shards before the change.
     pub now: usize,
@@ -44,7 +44,7 @@ impl fmt::Display for Shortage {
 }
 
 /// Formats a set of shards, as in `shards 0-3, 7 of epoch 2`.
-pub struct ShardRanges<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
+pub(crate) struct ShardRanges<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
 
 impl fmt::Display for ShardRanges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,7 +72,7 @@ impl fmt::Display for ShardRanges<'_> {
 
 /// Finds the shards whose copy count after `changes` is below all of: the current count, the count without the changes,
 /// and the desired count. Changes that meta would reject have no effect. `live` reports node liveness.
-pub fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> bool) -> Option<Shortage> {
+pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> bool) -> Option<Shortage> {
     let mut after = state.clone();
     for change in changes {
         after.apply(change.clone());

@@ -20,7 +20,7 @@ use crate::model::{Epoch, NodeId};
 use crate::raft::{GroupId, GroupKind};
 
 /// Maximum number of shards per epoch.
-pub const SHARDS_MAX: u32 = 4096;
+pub(crate) const SHARDS_MAX: u32 = 4096;
 
 impl State {
     /// Looks up a node by name, then by id.

@@ -31,7 +31,7 @@ mod tests {
     use crate::model::{Histogram, Span};
 
     /// A histogram with consecutive positive buckets from index `offset`.
-    pub fn of(schema: i32, offset: i32, counts: &[f64]) -> Histogram {
+    pub(super) fn of(schema: i32, offset: i32, counts: &[f64]) -> Histogram {
         Histogram {
             schema,
             count: counts.iter().sum(),
@@ -42,7 +42,7 @@ mod tests {
     }
 
     /// A histogram with custom buckets.
-    pub fn custom(bounds: &[f64], counts: &[f64]) -> Histogram {
+    pub(super) fn custom(bounds: &[f64], counts: &[f64]) -> Histogram {
         Histogram { custom_values: bounds.to_vec(), ..of(CUSTOM_BUCKETS_SCHEMA, 0, counts) }
     }
 }

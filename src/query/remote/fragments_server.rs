@@ -189,7 +189,7 @@ impl FragmentRequest {
 }
 
 /// Returns an [`EvaluateRpc`] that uses the peer connections.
-pub fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
+pub(crate) fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
     Arc::new(move |node, request| {
         let client = peers.client(node);
         let pieces = async move {

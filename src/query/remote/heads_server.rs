@@ -137,7 +137,7 @@ fn failure(e: &Error) -> HeadPiece {
 }
 
 /// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
-pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
+pub(crate) fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         if peers.me().is_some_and(|me| me.node == node) {
             return local.serve(request).map(Ok).boxed();

@@ -12,7 +12,7 @@ const MAX_GAPS: usize = 3;
 
 /// Consecutive steps with the same origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StepRun {
+pub(crate) struct StepRun {
     pub steps: StepRange,
     /// Index of the extent that holds the steps; `None` if they must be evaluated.
     pub from: Option<usize>,
@@ -20,7 +20,7 @@ pub struct StepRun {
 
 /// Steps of an extent that may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UsableSteps {
+pub(crate) struct UsableSteps {
     /// Index of the extent.
     pub extent: usize,
     pub steps: StepRange,
@@ -29,7 +29,7 @@ pub struct UsableSteps {
 }
 
 /// Divides `requested`, which has at least two steps, into runs.
-pub fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
+pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
     let mut runs = sweep(requested, usable);
     widen(&mut runs, usable);
     if runs.iter().filter(|run| run.from.is_none()).count() > MAX_GAPS {

@@ -17,7 +17,7 @@ fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
 }
 
 /// Looks up a built-in function.
-pub fn lookup(name: &str) -> Option<TemplateFunction> {
+pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Text};
     let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, run });
     match name {
@@ -178,7 +178,7 @@ fn compare(arguments: &[Value]) -> Result<Option<Ordering>, FunctionError> {
 }
 
 /// Escapes text for HTML.
-pub fn html(text: &str) -> String {
+pub(super) fn html(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -211,7 +211,7 @@ fn js(text: &str) -> String {
 }
 
 /// Escapes text for a query string. Spaces become `+`.
-pub fn query_escape(text: &str) -> String {
+pub(super) fn query_escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for b in text.bytes() {
         match b {

@@ -27,7 +27,7 @@ const MAX_WORK_BYTES: usize = 128 << 20;
 
 /// The reason execution ended early.
 #[derive(Debug, Clone, PartialEq)]
-pub enum ExecInterrupt {
+pub(super) enum ExecInterrupt {
     Failed(String),
     /// The result of this query is needed first.
     NeedsQuery(String),
@@ -63,7 +63,7 @@ struct TemplateExecutor<'a> {
 }
 
 /// Executes `trees`, parsed from `text`, on `data` and returns the output.
-pub fn execute(
+pub(super) fn execute(
     name: &str,
     text: &str,
     trees: &ParsedTemplate,

@@ -13,7 +13,7 @@ use crate::model::number::{format_g, format_g_precision};
 const MAX_WIDTH: usize = 10_000;
 
 /// Appends the result of an action. Go dereferences pointers there, so a sample has no leading `&`.
-pub fn print_result(out: &mut String, value: &Value) {
+pub(super) fn print_result(out: &mut String, value: &Value) {
     let start = out.len();
     print(out, value);
     if let Value::Sample(_) = value {
@@ -22,7 +22,7 @@ pub fn print_result(out: &mut String, value: &Value) {
 }
 
 /// Appends a value as `%v` writes it.
-pub fn print(out: &mut String, value: &Value) {
+pub(super) fn print(out: &mut String, value: &Value) {
     match value {
         Value::Missing => out.push_str("<no value>"),
         Value::Nil => out.push_str("<nil>"),
@@ -72,7 +72,7 @@ fn list<'a>(out: &mut String, (open, close): (&str, &str), values: impl Iterator
 }
 
 /// Go's `Sprint`: adds a space between two values if neither is a string.
-pub fn sprint(values: &[Value]) -> String {
+pub(super) fn sprint(values: &[Value]) -> String {
     let mut out = String::new();
     let mut after_text = true;
     for value in values {
@@ -87,7 +87,7 @@ pub fn sprint(values: &[Value]) -> String {
 }
 
 /// Go's `Sprintln`: separates values with spaces and appends a newline.
-pub fn sprintln(values: &[Value]) -> String {
+pub(super) fn sprintln(values: &[Value]) -> String {
     let mut out = String::new();
     for (i, value) in values.iter().enumerate() {
         if i > 0 {
@@ -112,7 +112,7 @@ struct FormatFlags {
 }
 
 /// Go's `Sprintf`. Stops formatting beyond [`MAX_TEXT_BYTES`]; the executor rejects such a result.
-pub fn sprintf(format: &str, values: &[Value]) -> String {
+pub(super) fn sprintf(format: &str, values: &[Value]) -> String {
     let (mut out, mut next, mut reordered) = (String::new(), 0, false);
     let mut rest = format;
     while let Some(percent) = rest.find('%').filter(|_| out.len() <= MAX_TEXT_BYTES) {

@@ -17,11 +17,11 @@ use crate::model::regexp::{Search, SyntaxError};
 use crate::model::time::parse_duration_ms;
 
 /// Looks up the result of a template query. Returns `None` if the query has not run yet.
-pub type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
+pub(super) type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
 
 /// The inputs available to functions besides their arguments.
 #[derive(Clone, Copy)]
-pub struct FunctionContext<'a> {
+pub(super) struct FunctionContext<'a> {
     /// The evaluation time.
     pub now_ms: i64,
     /// The cluster's external URL. Functions that need it fail if it is `None`.
@@ -30,7 +30,7 @@ pub struct FunctionContext<'a> {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum FunctionError {
+pub(super) enum FunctionError {
     Failed(String),
     /// The result of this query is missing.
     NeedsQuery(String),
@@ -40,7 +40,7 @@ type FunctionResult = Result<Value, FunctionError>;
 
 /// The type of a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ParamType {
+pub(super) enum ParamType {
     Any,
     Text,
     Samples,
@@ -49,7 +49,7 @@ pub enum ParamType {
 
 impl ParamType {
     /// The Go type name.
-    pub fn type_name(self) -> &'static str {
+    pub(super) fn type_name(self) -> &'static str {
         match self {
             Self::Any => "interface {}",
             Self::Text => "string",
@@ -60,7 +60,7 @@ impl ParamType {
 }
 
 #[derive(Clone, Copy)]
-pub struct TemplateFunction {
+pub(super) struct TemplateFunction {
     /// The types of the required parameters.
     pub fixed: &'static [ParamType],
     /// Whether more arguments may follow.
@@ -69,12 +69,12 @@ pub struct TemplateFunction {
 }
 
 /// Whether there is a function of this name.
-pub fn exists(name: &str) -> bool {
+pub(super) fn exists(name: &str) -> bool {
     named(name).is_some()
 }
 
 /// Looks up a Prometheus function or a Go built-in.
-pub fn named(name: &str) -> Option<TemplateFunction> {
+pub(super) fn named(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Sample, Samples, Text};
     let function = |fixed, run| Some(TemplateFunction { fixed, is_variadic: false, run });
     match name {
@@ -367,6 +367,6 @@ fn title(text: &str) -> String {
 }
 
 /// Converts label pairs to a template map.
-pub fn string_map<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Strings {
+pub(crate) fn string_map<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Strings {
     Arc::new(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }

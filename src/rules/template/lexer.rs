@@ -13,7 +13,7 @@ const CLOSE: &str = "}}";
 const COMMENT: (&str, &str) = ("/*", "*/");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TemplateTokenKind {
+pub(super) enum TemplateTokenKind {
     Error,
     Eof,
     Text,
@@ -41,7 +41,7 @@ pub enum TemplateTokenKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Token {
+pub(super) struct Token {
     pub kind: TemplateTokenKind,
     /// Byte offset in the source.
     pub offset: usize,
@@ -55,7 +55,7 @@ const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "e
 
 impl Token {
     /// Formats the token for error messages.
-    pub fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self.kind {
             TemplateTokenKind::Eof => "EOF".into(),
             TemplateTokenKind::Error => self.text.clone(),
@@ -69,7 +69,7 @@ impl Token {
     }
 }
 
-pub struct Lexer<'a> {
+pub(super) struct Lexer<'a> {
     text: &'a str,
     at: usize,
     line: usize,
@@ -96,12 +96,12 @@ fn character(c: char) -> String {
 }
 
 impl<'a> Lexer<'a> {
-    pub fn new(text: &'a str) -> Self {
+    pub(super) fn new(text: &'a str) -> Self {
         Self { text, at: 0, line: 1, in_action: false, parens: 0, ready: VecDeque::new(), ended: false }
     }
 
     /// Returns the next token. At the end of input, keeps returning [`TemplateTokenKind::Eof`].
-    pub fn next(&mut self) -> Token {
+    pub(super) fn next(&mut self) -> Token {
         loop {
             if let Some(token) = self.ready.pop_front() {
                 return token;

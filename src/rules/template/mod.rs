@@ -21,8 +21,8 @@ mod value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub use functions::string_map;
-pub use value::{Data, Sample, Strings, Value};
+pub(crate) use functions::string_map;
+pub(crate) use value::{Data, Sample, Strings, Value};
 
 /// Prometheus prepends this to every template, so it shifts the columns in error messages.
 const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
@@ -30,17 +30,17 @@ const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalL
 
 /// The template of a label or annotation of an alert.
 #[derive(Debug, Clone)]
-pub struct Template {
+pub(crate) struct Template {
     name: Box<str>,
     text: Box<str>,
     trees: Arc<tree::ParsedTemplate>,
 }
 
 /// The result or error of a template query.
-pub type TemplateQueryResult = Result<Arc<Vec<Arc<Sample>>>, String>;
+pub(crate) type TemplateQueryResult = Result<Arc<Vec<Arc<Sample>>>, String>;
 
 /// Template query results, keyed by query text.
-pub type TemplateQueryResults = BTreeMap<String, TemplateQueryResult>;
+pub(crate) type TemplateQueryResults = BTreeMap<String, TemplateQueryResult>;
 
 /// A template needs the result of this query first.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,14 +48,14 @@ pub struct NeedsQuery(pub String);
 
 impl Template {
     /// Parses a template of the alert named `alert`.
-    pub fn parse(alert: &str, text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(alert: &str, text: &str) -> Result<Self, String> {
         let (name, text) = (format!("__alert_{alert}"), format!("{DEFINITIONS}{text}"));
         let trees = parser::parse(&name, &text)?;
         Ok(Self { name: name.into(), text: text.into(), trees: Arc::new(trees) })
     }
 
     /// Expands the template at `now_ms`. As in Prometheus, an execution error is returned as the output.
-    pub fn expand(
+    pub(crate) fn expand(
         &self,
         data: &Arc<Data>,
         now_ms: i64,

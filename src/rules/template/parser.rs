@@ -17,7 +17,7 @@ use crate::model::number::parse_float;
 const MAX_DEPTH: usize = 100;
 
 /// Parses a template. `name` appears in error messages.
-pub fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
+pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
     let mut parser = Parser {
         name,
         lexer: Lexer::new(text),

@@ -1,7 +1,7 @@
 //! Unquotes string literals like Go's `strconv.Unquote`.
 
 /// Unquotes a literal in any kind of quotes. Returns `None` if an escape is invalid.
-pub fn unquote(quoted: &str) -> Option<String> {
+pub(super) fn unquote(quoted: &str) -> Option<String> {
     let quote = quoted.chars().next()?;
     let inner = quoted.get(1..quoted.len().checked_sub(1)?)?;
     if quote == '`' {

@@ -69,7 +69,7 @@ fn civil(ns: i64) -> DateTime {
 }
 
 /// Formats a time like Go's `fmt`: `2015-06-23 13:19:44.128 +0000 UTC`.
-pub fn show_time(ns: i64) -> String {
+pub(super) fn show_time(ns: i64) -> String {
     format_time(ns, "2006-01-02 15:04:05.999999999 -0700 MST")
 }
 
@@ -86,7 +86,7 @@ fn weekday(time: &DateTime) -> &'static str {
 }
 
 /// Formats a time with a Go layout, whose reference time is 2 January 2006, 15:04:05.
-pub fn format_time(ns: i64, layout: &str) -> String {
+pub(super) fn format_time(ns: i64, layout: &str) -> String {
     let time = civil(ns);
     let (mut out, mut rest) = (String::new(), layout);
     while let Some(first) = rest.chars().next() {
@@ -166,7 +166,7 @@ fn show_part(time: &DateTime, part: &str) -> String {
 }
 
 /// Formats a duration like Go: `1h30m0s`, `1.5s`, `100ms`.
-pub fn show_duration(ns: i64) -> String {
+pub(super) fn show_duration(ns: i64) -> String {
     let (sign, positive) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
     let with = |unit: u64, name: &str| {
         let (whole, part) = (positive / unit, positive % unit);
@@ -201,7 +201,7 @@ fn show_seconds(ns: u64) -> String {
 }
 
 /// Calls a method on a time or duration. Returns `None` if there is no such method.
-pub fn call_method(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
+pub(super) fn call_method(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
     let check_arity = |n: usize| {
         let have = arguments.len();
         if have == n { Ok(()) } else { Err(format!("wrong number of args for {name}: want {n} got {have}")) }

@@ -10,14 +10,14 @@ use crate::model::labels::Quoted;
 
 /// A part of an action that has a value.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Expr {
+pub(super) struct Expr {
     /// Byte offset in the source.
     pub offset: usize,
     pub kind: TemplateExprKind,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum TemplateExprKind {
+pub(super) enum TemplateExprKind {
     Dot,
     Nil,
     Bool(bool),
@@ -40,7 +40,7 @@ pub enum TemplateExprKind {
 
 /// An operand with arguments.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Command {
+pub(super) struct Command {
     pub offset: usize,
     /// Never empty.
     pub operands: Vec<Expr>,
@@ -48,7 +48,7 @@ pub struct Command {
 
 /// A sequence of commands, each receiving the previous command's value.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Pipeline {
+pub(super) struct Pipeline {
     pub offset: usize,
     /// The variables that receive the result.
     pub variables: Vec<Box<str>>,
@@ -58,7 +58,7 @@ pub struct Pipeline {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Node {
+pub(super) enum Node {
     Text(Box<str>),
     Print(Pipeline),
     If(Branch),
@@ -72,7 +72,7 @@ pub enum Node {
 
 /// The pipeline, body and `else` branch of an `if`, `with` or `range`.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Branch {
+pub(super) struct Branch {
     pub pipeline: Pipeline,
     pub body: Vec<Node>,
     pub otherwise: Vec<Node>,
@@ -80,7 +80,7 @@ pub struct Branch {
 
 /// A parsed template and the named templates that it defines.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ParsedTemplate {
+pub(super) struct ParsedTemplate {
     pub root: Vec<Node>,
     pub defined: BTreeMap<Box<str>, Arc<Vec<Node>>>,
 }
@@ -135,7 +135,7 @@ impl fmt::Display for Pipeline {
 }
 
 /// Displays a template call as source text.
-pub struct TemplateCallDisplay<'a>(pub &'a str, pub Option<&'a Pipeline>);
+pub(super) struct TemplateCallDisplay<'a>(pub &'a str, pub Option<&'a Pipeline>);
 
 impl fmt::Display for TemplateCallDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

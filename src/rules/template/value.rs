@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Names and values of labels.
-pub type Strings = Arc<BTreeMap<String, String>>;
+pub(crate) type Strings = Arc<BTreeMap<String, String>>;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
@@ -104,7 +104,7 @@ impl Value {
 }
 
 /// Longest string that a function may return.
-pub const MAX_TEXT_BYTES: usize = 16 << 20;
+pub(super) const MAX_TEXT_BYTES: usize = 16 << 20;
 /// Deepest nesting of values. Printing and dropping them recurses.
 const MAX_NESTING: usize = 100;
 

@@ -15,7 +15,7 @@ use crate::promql::series_values::{Written, parse_values};
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
 
 #[derive(Debug, Default)]
-pub struct TestFile {
+pub(crate) struct TestFile {
     /// Glob patterns of rule files, relative to the test file.
     pub rule_files: Vec<String>,
     /// The evaluation interval of all groups.
@@ -29,7 +29,7 @@ pub struct TestFile {
 
 /// One test: input series and expected results.
 #[derive(Debug, Default)]
-pub struct Test {
+pub(crate) struct Test {
     /// Empty for an unnamed test.
     pub name: String,
     /// Time between the samples of an input series.
@@ -46,7 +46,7 @@ pub struct Test {
 
 /// The alerts with one name that are expected to fire at a given time.
 #[derive(Debug)]
-pub struct AlertCase {
+pub(crate) struct AlertCase {
     /// Evaluation time, relative to the start of the test.
     pub at_ms: i64,
     pub name: String,
@@ -56,7 +56,7 @@ pub struct AlertCase {
 
 /// The expected result of a query at a given time.
 #[derive(Debug)]
-pub struct QueryCase {
+pub(crate) struct QueryCase {
     pub expr: String,
     /// Evaluation time, relative to the start of the test.
     pub at_ms: i64,
@@ -65,7 +65,7 @@ pub struct QueryCase {
 }
 
 /// Reads a test file.
-pub fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String> {
+pub(crate) fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String> {
     const FIELDS: [&str; 5] = ["rule_files", "evaluation_interval", "group_eval_order", "fuzzy_compare", "tests"];
     let (Some(root), _) = yaml::parse(text)? else {
         return Ok(TestFile { interval_ms: DEFAULT_INTERVAL_MS, ..TestFile::default() });
@@ -162,7 +162,7 @@ fn query_case(decoder: &mut YamlDecoder, node: &Node) -> QueryCase {
 }
 
 /// Parses the labels of an input series or expected sample, such as `up{job="a"}`.
-pub fn parse_labels(text: &str) -> Result<Labels, String> {
+pub(super) fn parse_labels(text: &str) -> Result<Labels, String> {
     if text.trim().is_empty() {
         return Ok(Labels::empty());
     }
@@ -174,7 +174,7 @@ pub fn parse_labels(text: &str) -> Result<Labels, String> {
 }
 
 /// Parses an input series into its labels and one optional sample per interval.
-pub fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
+pub(super) fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
     let series = parse_labels(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
     Ok((series, parse_values(values).map_err(|e| format!("values of {labels}: {e}"))?))
 }

@@ -10,5 +10,5 @@ mod run;
 #[cfg(test)]
 mod tests;
 
-pub use cases::{TestFile, read};
-pub use run::{RunOptions, run};
+pub(crate) use cases::read;
+pub(crate) use run::{RunOptions, run};

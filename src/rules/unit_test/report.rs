@@ -8,7 +8,7 @@ use crate::promql::histogram;
 
 /// Labels and annotations of an alert.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReportedAlert(pub Labels, pub Labels);
+pub(super) struct ReportedAlert(pub Labels, pub Labels);
 
 /// Formats labels in braces, including the metric name.
 fn format_labels(labels: &Labels) -> String {
@@ -17,7 +17,7 @@ fn format_labels(labels: &Labels) -> String {
 }
 
 /// Formats alerts as a numbered list.
-pub fn format_alerts(alerts: &[ReportedAlert]) -> String {
+pub(super) fn format_alerts(alerts: &[ReportedAlert]) -> String {
     if alerts.is_empty() {
         return "[]".into();
     }
@@ -34,7 +34,7 @@ pub fn format_alerts(alerts: &[ReportedAlert]) -> String {
 }
 
 /// Formats samples on one line.
-pub fn format_samples(samples: &[RuleSample]) -> String {
+pub(super) fn format_samples(samples: &[RuleSample]) -> String {
     if samples.is_empty() {
         return "nil".into();
     }

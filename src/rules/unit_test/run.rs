@@ -30,7 +30,7 @@ use crate::promql::series_values::parse_values;
 use crate::promql::{ParseOptions, parse};
 
 #[derive(Debug, Clone, Copy, Default)]
-pub struct RunOptions {
+pub(crate) struct RunOptions {
     pub parse: ParseOptions,
 }
 
@@ -53,7 +53,7 @@ struct TestRun<'a> {
 }
 
 /// Runs one test against the rule groups, and returns its failure messages.
-pub fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOptions) -> Vec<String> {
+pub(crate) fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOptions) -> Vec<String> {
     match prepare(file, test, groups, options) {
         Ok((mut run, mut rules)) => run.all(file, &mut rules),
         Err(reason) => vec![reason],

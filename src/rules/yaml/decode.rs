@@ -20,7 +20,7 @@ const MAX_NODES: usize = 1_000_000;
 const TEXT_BYTES: usize = 100;
 
 #[derive(Debug, Default)]
-pub struct YamlDecoder {
+pub(crate) struct YamlDecoder {
     /// Ignores unknown fields instead of reporting them.
     ignores_unknown: bool,
     /// One line per error.
@@ -33,27 +33,27 @@ pub struct YamlDecoder {
 
 /// The fields of a mapping.
 #[derive(Debug, Default)]
-pub struct Fields<'a>(HashMap<&'a str, &'a Arc<Node>>);
+pub(crate) struct Fields<'a>(HashMap<&'a str, &'a Arc<Node>>);
 
 impl<'a> Fields<'a> {
     /// Returns a field unless it is missing or null.
-    pub fn get(&self, name: &str) -> Option<&'a Arc<Node>> {
+    pub(crate) fn get(&self, name: &str) -> Option<&'a Arc<Node>> {
         self.0.get(name).copied().filter(|node| !node.is_null())
     }
 
     /// Returns a field even if it is null.
-    pub fn get_including_null(&self, name: &str) -> Option<&'a Arc<Node>> {
+    pub(crate) fn get_including_null(&self, name: &str) -> Option<&'a Arc<Node>> {
         self.0.get(name).copied()
     }
 }
 
 impl YamlDecoder {
-    pub fn new(ignores_unknown: bool) -> Self {
+    pub(crate) fn new(ignores_unknown: bool) -> Self {
         Self { ignores_unknown, ..Self::default() }
     }
 
     /// Returns the collected errors, if any.
-    pub fn finish(self) -> Result<(), String> {
+    pub(crate) fn finish(self) -> Result<(), String> {
         if let Some(fatal) = self.fatal {
             return Err(fatal);
         }
@@ -85,7 +85,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a mapping with the `known` fields. `kind` is the Go type name for error messages.
-    pub fn fields<'a>(&mut self, node: &'a Node, kind: &str, known: &[&str]) -> Fields<'a> {
+    pub(crate) fn fields<'a>(&mut self, node: &'a Node, kind: &str, known: &[&str]) -> Fields<'a> {
         let YamlKind::Map(entries) = &node.kind else {
             if !node.is_null() {
                 self.mismatch(node, kind);
@@ -133,7 +133,7 @@ impl YamlDecoder {
     }
 
     /// The items of a list.
-    pub fn list<'a>(&mut self, node: Option<&'a Arc<Node>>, kind: &str) -> &'a [Arc<Node>] {
+    pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<Node>>, kind: &str) -> &'a [Arc<Node>] {
         match node.map(|node| (node, &node.kind)) {
             None => &[],
             Some((_, YamlKind::List(items))) if self.is_exhausted(items.len()) => &[],
@@ -146,7 +146,7 @@ impl YamlDecoder {
     }
 
     /// Decodes any scalar, including a number, as a string.
-    pub fn text(&mut self, node: Option<&Arc<Node>>) -> String {
+    pub(crate) fn text(&mut self, node: Option<&Arc<Node>>) -> String {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
             Some((node, YamlKind::Scalar(..))) if node.is_null() => String::new(),
@@ -160,7 +160,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a map of strings.
-    pub fn string_map(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
+    pub(crate) fn string_map(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
         let Some(node) = node else { return BTreeMap::new() };
         let YamlKind::Map(entries) = &node.kind else {
             self.mismatch(node, "map[string]string");
@@ -187,7 +187,7 @@ impl YamlDecoder {
         string_map
     }
 
-    pub fn int(&mut self, node: Option<&Arc<Node>>) -> i64 {
+    pub(crate) fn int(&mut self, node: Option<&Arc<Node>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
             YamlKind::Scalar(text, true) => text.replace('_', "").parse().ok(),
@@ -199,7 +199,7 @@ impl YamlDecoder {
         })
     }
 
-    pub fn float(&mut self, node: Option<&Arc<Node>>) -> f64 {
+    pub(crate) fn float(&mut self, node: Option<&Arc<Node>>) -> f64 {
         let Some(node) = node else { return 0.0 };
         let number = match &node.kind {
             YamlKind::Scalar(text, true) => match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
@@ -216,7 +216,7 @@ impl YamlDecoder {
         })
     }
 
-    pub fn boolean(&mut self, node: Option<&Arc<Node>>) -> bool {
+    pub(crate) fn boolean(&mut self, node: Option<&Arc<Node>>) -> bool {
         let Some(node) = node else { return false };
         match &node.kind {
             YamlKind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
@@ -228,7 +228,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a duration in milliseconds. An invalid duration is fatal, as in Prometheus, but we add its position.
-    pub fn duration(&mut self, node: Option<&Arc<Node>>) -> Option<i64> {
+    pub(crate) fn duration(&mut self, node: Option<&Arc<Node>>) -> Option<i64> {
         let (text, position) = (self.text(Some(node?)), node?.position);
         match parse_duration_ms(&text) {
             Ok(ms) => Some(ms),

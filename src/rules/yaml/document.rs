@@ -9,21 +9,21 @@ use granit_parser::{Event, Parser, ScalarStyle, Span};
 
 /// A line and column, both starting at 1. Both are zero if the position is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct YamlPosition {
+pub(crate) struct YamlPosition {
     pub line: usize,
     /// Counted in characters.
     pub column: usize,
 }
 
 #[derive(Debug, Clone)]
-pub struct Node {
+pub(crate) struct Node {
     /// The start of the node.
     pub position: YamlPosition,
     pub kind: YamlKind,
 }
 
 #[derive(Debug, Clone)]
-pub enum YamlKind {
+pub(crate) enum YamlKind {
     /// The text, and whether it is unquoted. Only an unquoted scalar can be a number or null.
     Scalar(Box<str>, bool),
     List(Vec<Arc<Node>>),
@@ -33,7 +33,7 @@ pub enum YamlKind {
 
 impl Node {
     /// The YAML tag of the node's type.
-    pub fn tag(&self) -> &'static str {
+    pub(crate) fn tag(&self) -> &'static str {
         match &self.kind {
             YamlKind::List(_) => "!!seq",
             YamlKind::Map(_) => "!!map",
@@ -48,7 +48,7 @@ impl Node {
         }
     }
 
-    pub fn is_null(&self) -> bool {
+    pub(crate) fn is_null(&self) -> bool {
         matches!(&self.kind, YamlKind::Scalar(text, true) if is_null(text))
     }
 }
@@ -69,7 +69,7 @@ enum OpenCollection {
 }
 
 /// Parses the first document. Returns its root, or `None` if it is empty, and whether more documents follow.
-pub fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
+pub(crate) fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
     let (mut open, mut anchors): (Vec<OpenCollection>, HashMap<usize, Arc<Node>>) = (Vec::new(), HashMap::new());
     let (mut root, mut documents) = (None, 0);
     for next in Parser::new_from_str(text) {

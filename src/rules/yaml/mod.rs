@@ -7,5 +7,5 @@
 mod decode;
 mod document;
 
-pub use decode::{Fields, YamlDecoder};
-pub use document::{Node, YamlKind, YamlPosition, parse};
+pub(crate) use decode::{Fields, YamlDecoder};
+pub(crate) use document::{Node, YamlKind, YamlPosition, parse};

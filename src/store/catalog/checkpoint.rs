@@ -33,7 +33,7 @@ use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 
 /// A checkpoint is written each time a table's version is a multiple of this.
-pub const VERSION_INTERVAL: u64 = 50;
+pub(crate) const VERSION_INTERVAL: u64 = 50;
 
 /// The content of `_last_checkpoint`.
 #[derive(Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub(crate) struct Checkpoint {
 }
 
 /// Writes a checkpoint of `snapshot`, then points the hint at it. Idempotent.
-pub async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
+pub(crate) async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
     let Some(version) = snapshot.version() else { return Ok(()) };
     let key = layout::checkpoint(snapshot.dir(), version);
     let (bytes, size) = encode(snapshot).map_err(|e| Error::corrupt(&key, e))?;

@@ -71,7 +71,7 @@ impl ForeignCommit {
 
 /// The changes that other tools made to a table, as returned by [`find`].
 #[derive(Debug, Clone, Default)]
-pub struct ForeignChanges {
+pub(crate) struct ForeignChanges {
     /// Versions written by other tools, oldest first.
     pub commits: Vec<ForeignCommit>,
     /// Metrolith data files that these commits removed and that no longer exist in the bucket, relative to the table.
@@ -83,7 +83,7 @@ pub struct ForeignChanges {
 }
 
 /// Scans a table's entire log for foreign commits.
-pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChanges, Error> {
+pub(crate) async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChanges, Error> {
     let versions = versions(bucket, dir).await?.entries;
     let read = |version: u64| async move {
         let lines = log::read_version(bucket, dir, version).await?;
@@ -118,7 +118,7 @@ pub async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChanges, Err
 ///
 /// Commits after Metrolith's newest version are deleted, because the cluster has assigned or will assign those version
 /// numbers itself. Earlier ones are replaced by empty commits, so that the log has no gap.
-pub async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges) -> Result<(), Error> {
+pub(crate) async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges) -> Result<(), Error> {
     let Some(first) = found.commits.first().map(|commit| commit.version) else { return Ok(()) };
     // Delete checkpoints first, or they would preserve the undone changes.
     let LogListing { entries, checkpoints } = versions(bucket, dir).await?;

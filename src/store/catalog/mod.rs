@@ -19,13 +19,13 @@
 
 pub mod actions;
 mod base;
-pub mod checkpoint;
-pub mod foreign;
-pub mod horizon;
-pub mod horizon_file;
-pub mod log;
+pub(crate) mod checkpoint;
+pub(crate) mod foreign;
+pub(crate) mod horizon;
+pub(crate) mod horizon_file;
+pub(crate) mod log;
 pub mod snapshot;
-pub mod tables;
+pub(crate) mod tables;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableRules, TableSchema};
 pub use foreign::ForeignCommit;

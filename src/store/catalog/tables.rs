@@ -189,7 +189,7 @@ impl Tables {
 }
 
 /// The newest version whose entry is in the bucket, `None` if there is no table.
-pub async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
+pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let hint = match checkpoint::last_version(bucket, dir).await {
         Err(Error::Corrupt { .. }) => None, // only a hint: list everything
         hint => hint?,

@@ -66,7 +66,7 @@ pub(super) enum SumContext {
 
 impl Evaluator<'_> {
     /// Evaluates an aggregation at each step.
-    pub fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let ast = self.ast;
         let Expr::Aggregate(aggregate) = ast.expr(id) else { return Err(Error::query("BUG: not an aggregation")) };
         if let Some(param) = aggregate.param {
@@ -135,7 +135,7 @@ impl Evaluator<'_> {
     }
 
     /// Sums or averages native histograms and records annotations. Returns `None` if they are incompatible.
-    pub fn sum_of_histograms(
+    pub(super) fn sum_of_histograms(
         &mut self,
         histograms: &[(&str, &Histogram)],
         average: bool,

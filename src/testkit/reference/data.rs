@@ -56,7 +56,7 @@ pub(super) struct Window {
 
 impl Window {
     /// The samples in `(start - before, end + after]`.
-    pub fn of(points: &[Point], start: i64, end: i64, (before, after): (i64, i64)) -> Self {
+    pub(super) fn of(points: &[Point], start: i64, end: i64, (before, after): (i64, i64)) -> Self {
         let mut window = Self { start, end, ..Self::default() };
         for p in points.iter().filter(|p| p.t > start - before && p.t <= end + after && !p.is_stale()) {
             match &p.sample {
@@ -70,7 +70,7 @@ impl Window {
     }
 
     /// All samples in order of time.
-    pub fn points(&self) -> Vec<Point> {
+    pub(super) fn points(&self) -> Vec<Point> {
         let floats = self.floats.iter().map(|p| Point { t: p.t, start: p.start, sample: Sample::Float(p.v) });
         let histogram = |p: &HistogramPoint| Sample::Histogram(Arc::clone(&p.h));
         let histograms = self.histograms.iter().map(|p| Point { t: p.t, start: p.start, sample: histogram(p) });
@@ -79,12 +79,12 @@ impl Window {
         all
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.floats.is_empty() && self.histograms.is_empty()
     }
 
     /// Whether the window holds floats as well as native histograms.
-    pub fn is_mixed(&self) -> bool {
+    pub(super) fn is_mixed(&self) -> bool {
         !self.floats.is_empty() && !self.histograms.is_empty()
     }
 }

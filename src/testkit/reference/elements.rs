@@ -72,7 +72,7 @@ impl PairResult {
     }
 
     /// Returns the output sample, if any; 1 or 0 with the `bool` modifier.
-    pub fn sample(self, return_bool: bool) -> Option<Sample> {
+    pub(super) fn sample(self, return_bool: bool) -> Option<Sample> {
         match (self, return_bool) {
             (Self::Unsupported, _) | (Self::Filtered, false) => None,
             (Self::Sample(sample), false) => Some(sample),
@@ -84,7 +84,7 @@ impl PairResult {
 
 impl Evaluator<'_> {
     /// Applies an operator to two samples.
-    pub fn pair(&mut self, op: BinaryOp, span: Span, lhs: &Sample, rhs: &Sample) -> PairResult {
+    pub(super) fn pair(&mut self, op: BinaryOp, span: Span, lhs: &Sample, rhs: &Sample) -> PairResult {
         use BinaryOp as B;
         use Sample::{Float as F, Histogram as H};
         let trims = matches!(op, B::TrimUpper | B::TrimLower);
@@ -138,7 +138,7 @@ impl Evaluator<'_> {
     }
 
     /// Applies an operator to each sample of a vector and a scalar.
-    pub fn vector_and_scalar(
+    pub(super) fn vector_and_scalar(
         &mut self,
         binary: &Binary,
         span: Span,

@@ -83,7 +83,7 @@ fn reads_buckets(op: BinaryOp) -> bool {
 
 impl Evaluator<'_> {
     /// Evaluates an expression at each step of `grid`. An expression pinned by `@` is evaluated once and repeated.
-    pub fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
+    pub(super) fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
         if grid.start < grid.end && is_pinned(self.ast, id) {
             let once = self.eval_steps(id, StepGrid { end: grid.start, ..grid })?;
             return Ok(value::repeated(once, grid));
@@ -111,7 +111,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates an operand that must be an instant vector.
-    pub fn vector(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn vector(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
         match self.eval(id, grid)? {
             Value::Vector(series) => Ok(series),
             _ => Err(Error::query("BUG: an operand is not an instant vector")),
@@ -119,7 +119,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates an operand that must be a scalar.
-    pub fn scalar(&mut self, id: ExprId, grid: StepGrid) -> Result<BTreeMap<i64, f64>, Error> {
+    pub(super) fn scalar(&mut self, id: ExprId, grid: StepGrid) -> Result<BTreeMap<i64, f64>, Error> {
         match self.eval(id, grid)? {
             Value::Scalar(steps) => Ok(steps),
             _ => Err(Error::query("BUG: an operand is not a scalar")),
@@ -127,7 +127,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates an operand that must be a string.
-    pub fn text(&mut self, id: ExprId, grid: StepGrid) -> Result<Box<[u8]>, Error> {
+    pub(super) fn text(&mut self, id: ExprId, grid: StepGrid) -> Result<Box<[u8]>, Error> {
         match self.eval(id, grid)? {
             Value::Text(bytes) => Ok(bytes),
             _ => Err(Error::query("BUG: an operand is not a string")),
@@ -135,7 +135,7 @@ impl Evaluator<'_> {
     }
 
     /// Removes the metric name, or marks it for removal if name removal is delayed.
-    pub fn drop_name(&self, labels: Labels, dropped: &mut bool) -> Labels {
+    pub(super) fn drop_name(&self, labels: Labels, dropped: &mut bool) -> Labels {
         if self.options.delayed_name_removal {
             *dropped = true;
             return labels;
@@ -144,7 +144,7 @@ impl Evaluator<'_> {
     }
 
     /// Assembles per-step vectors into the result series of an operation.
-    pub fn collect(&self, steps: Vec<(i64, Vec<Element>)>) -> Result<Vec<Series>, Error> {
+    pub(super) fn collect(&self, steps: Vec<(i64, Vec<Element>)>) -> Result<Vec<Series>, Error> {
         value::collect(steps, !self.options.delayed_name_removal)
     }
 
@@ -189,7 +189,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the time that a selector reads at step `t`, after `@` and `offset`.
-    pub fn selector_time(&self, shift: &Shift, t: i64) -> i64 {
+    pub(super) fn selector_time(&self, shift: &Shift, t: i64) -> i64 {
         let t = match shift.at {
             None => t,
             Some(At::Time(at)) => at,
@@ -223,7 +223,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns a subquery's steps: the absolute multiples of its step across the windows of all outer steps.
-    pub fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
+    pub(super) fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step };
         let last = grid.iter().last().unwrap_or(grid.end);
         let outside = self.selector_time(&sub.shift, grid.start) - sub.range_ms;
@@ -232,7 +232,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates a subquery. Reset hints are cleared, because steps may skip or repeat samples.
-    pub fn subquery(&mut self, sub: &Subquery, grid: StepGrid) -> Result<Vec<RangeSource>, Error> {
+    pub(super) fn subquery(&mut self, sub: &Subquery, grid: StepGrid) -> Result<Vec<RangeSource>, Error> {
         let series = self.vector(sub.expr, self.subquery_grid(sub, grid))?;
         let point =
             |(t, sample): (i64, Sample)| Point { t, start: 0, sample: super::native::without_reset_hint(sample) };
@@ -245,7 +245,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the stored series of a range selector, with start timestamps if they are enabled.
-    pub fn stored(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
+    pub(super) fn stored(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
         let mut found = data::select(self.data, &vs.matchers);
         if self.without_buckets.contains(&span) {
             found.iter_mut().for_each(|(_, points)| *points = data::without_buckets(points));
@@ -257,7 +257,7 @@ impl Evaluator<'_> {
     }
 
     /// How far before and after its window a range selector reads.
-    pub fn reach(&self, vs: &VectorSelector) -> (i64, i64) {
+    pub(super) fn reach(&self, vs: &VectorSelector) -> (i64, i64) {
         let lookback = self.options.lookback;
         match (vs.anchored, vs.smoothed) {
             (true, _) => (lookback, 0),

@@ -27,7 +27,7 @@ type Matched = HashMap<Labels, HashSet<Labels>>;
 
 impl Evaluator<'_> {
     /// Applies an operator to two vectors, step by step.
-    pub fn vector_and_vector(
+    pub(super) fn vector_and_vector(
         &mut self,
         binary: &Binary,
         span: Span,

@@ -47,7 +47,7 @@ struct RangeArgument {
 
 impl Evaluator<'_> {
     /// Evaluates a call of a range-vector function.
-    pub fn range_call(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn range_call(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
         let (ast, function) = (self.ast, call.function.id);
         let is_range = |id: &ExprId| matches!(ast.expr(ast.unwrap_parens(*id)), Expr::Matrix(_) | Expr::Subquery(_));
         let at = call.args.iter().position(is_range).ok_or_else(|| Error::query("BUG: no range vector"))?;

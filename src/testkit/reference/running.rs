@@ -12,7 +12,7 @@ pub(super) struct Sum {
 }
 
 impl Sum {
-    pub fn add(self, v: f64) -> Self {
+    pub(super) fn add(self, v: f64) -> Self {
         let value = self.value + v;
         if value.is_infinite() {
             return Self { value, compensation: 0.0 };
@@ -22,7 +22,7 @@ impl Sum {
         Self { value, compensation: self.compensation + compensation }
     }
 
-    pub fn total(self) -> f64 {
+    pub(super) fn total(self) -> f64 {
         self.value + self.compensation
     }
 }

@@ -42,7 +42,7 @@ pub(super) struct Mismatches {
 pub(super) struct Incompatible;
 
 impl UnpackedHistogram {
-    pub fn of(h: &Histogram) -> Self {
+    pub(super) fn of(h: &Histogram) -> Self {
         Self {
             hint: h.reset_hint,
             schema: h.schema,
@@ -57,7 +57,7 @@ impl UnpackedHistogram {
     }
 
     /// Packs the buckets into a histogram, omitting empty ones.
-    pub fn to_histogram(&self) -> Histogram {
+    pub(super) fn to_histogram(&self) -> Histogram {
         let (positive_spans, positive) = spans(&self.positive);
         let (negative_spans, negative) = spans(&self.negative);
         Histogram {
@@ -81,7 +81,7 @@ impl UnpackedHistogram {
     }
 
     /// Adds `other`, multiplied by `sign`.
-    pub fn add(&mut self, other: &Histogram, sign: f64) -> Result<Mismatches, Incompatible> {
+    pub(super) fn add(&mut self, other: &Histogram, sign: f64) -> Result<Mismatches, Incompatible> {
         let mut other = Self::of(other);
         if self.is_custom() != other.is_custom() {
             return Err(Incompatible);
@@ -128,20 +128,20 @@ impl UnpackedHistogram {
     }
 
     /// Applies `f` to every count and to the sum.
-    pub fn scale(&mut self, f: impl Fn(f64) -> f64) {
+    pub(super) fn scale(&mut self, f: impl Fn(f64) -> f64) {
         let apply = |cell: &mut Sum| *cell = Sum { value: f(cell.value), compensation: f(cell.compensation) };
         [&mut self.zero, &mut self.count, &mut self.sum].into_iter().for_each(apply);
         self.positive.values_mut().chain(self.negative.values_mut()).for_each(apply);
     }
 
     /// Whether any count or the sum is infinite.
-    pub fn overflows(&self) -> bool {
+    pub(super) fn overflows(&self) -> bool {
         let buckets = self.positive.values().chain(self.negative.values());
         [&self.zero, &self.count, &self.sum].into_iter().chain(buckets).any(|c| c.value.is_infinite())
     }
 
     /// Merges buckets down to a coarser schema.
-    pub fn coarsen(&mut self, schema: i32) {
+    pub(super) fn coarsen(&mut self, schema: i32) {
         let by = (self.schema - schema).max(0);
         for side in [&mut self.positive, &mut self.negative] {
             for (i, cell) in std::mem::take(side) {

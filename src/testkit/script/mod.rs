@@ -5,8 +5,8 @@
 //! *Not here:* the scripts (shared test data), which of them have to pass (`tests/promql_conformance.rs`).
 
 pub mod compare;
-pub mod nhcb;
-pub mod parse;
+pub(crate) mod nhcb;
+pub(crate) mod parse;
 pub mod run;
 
 pub use run::{EvalOutcome, Storage, options, run_script, run_script_on, run_script_with};

@@ -22,7 +22,7 @@ struct Classic {
 }
 
 /// Builds labels, timestamps and histograms from all `_bucket`, `_count` and `_sum` series.
-pub fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> {
+pub(crate) fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> {
     let mut found: BTreeMap<Labels, BTreeMap<i64, Classic>> = BTreeMap::new();
     for series in &load.series {
         collect(series, load.step, &mut found);

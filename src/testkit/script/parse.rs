@@ -15,13 +15,13 @@ use crate::promql::series_values::{Written, parse_starts, parse_values};
 
 /// A command and the 1-based line it begins on.
 #[derive(Debug, Clone)]
-pub struct Command {
+pub(crate) struct Command {
     pub line: usize,
     pub kind: CommandKind,
 }
 
 #[derive(Debug, Clone)]
-pub enum CommandKind {
+pub(crate) enum CommandKind {
     /// Deletes all series.
     Clear,
     Load(Load),
@@ -30,7 +30,7 @@ pub enum CommandKind {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Load {
+pub(crate) struct Load {
     /// The sample interval in milliseconds.
     pub step: i64,
     /// Also store classic histograms as native ones with custom buckets.
@@ -40,7 +40,7 @@ pub struct Load {
 }
 
 #[derive(Debug, Clone)]
-pub struct LoadSeries {
+pub(crate) struct LoadSeries {
     pub labels: Labels,
     /// One entry per step; `None` is a gap.
     pub points: Vec<Option<Written>>,
@@ -113,7 +113,7 @@ pub struct Eval {
     pub matrix: Option<StepGrid>,
 }
 
-pub fn parse_script(text: &str) -> Result<Vec<Command>, String> {
+pub(crate) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
     let lines: Vec<&str> = text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
     let (mut out, mut at) = (Vec::new(), 0);
     while at < lines.len() {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// The compared parts of a response.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ComparedResponse {
+pub(super) struct ComparedResponse {
     pub status: u16,
     pub content_type: Option<String>,
     pub location: Option<String>,
@@ -16,7 +16,7 @@ pub struct ComparedResponse {
 
 /// An expected difference from Prometheus' response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Difference {
+pub(super) enum Difference {
     /// Anything may differ, but the response must contain this text.
     Ours(&'static str),
     /// Only the order of the result differs.
@@ -27,7 +27,7 @@ pub enum Difference {
 
 impl ComparedResponse {
     /// Parses a raw HTTP response that was read until the connection closed.
-    pub fn parse(bytes: &[u8]) -> Self {
+    pub(super) fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap();
         let head = std::str::from_utf8(&bytes[..end]).unwrap();
         let header = |name: &str| {
@@ -71,7 +71,7 @@ fn dechunk(mut rest: &[u8]) -> Vec<u8> {
 }
 
 /// Checks that the responses are equal or, if a difference is listed, differ in exactly that way.
-pub fn check_response(
+pub(super) fn check_response(
     expected: &ComparedResponse,
     actual: &ComparedResponse,
     ignore: &[String],

@@ -12,7 +12,7 @@ use crate::requests::compress;
 
 /// A series as stored in the JSON file.
 #[derive(Deserialize)]
-pub struct Series {
+pub(super) struct Series {
     labels: BTreeMap<String, String>,
     samples: Vec<(i64, String)>,
     #[serde(default)]
@@ -53,7 +53,7 @@ struct Exemplar {
 }
 
 #[derive(Deserialize)]
-pub struct Metadata {
+pub(super) struct Metadata {
     metric: String,
     r#type: String,
     help: String,
@@ -61,7 +61,7 @@ pub struct Metadata {
 }
 
 /// The body of the request that writes everything.
-pub fn request(series: &[Series], metadata: &[Metadata]) -> Vec<u8> {
+pub(super) fn request(series: &[Series], metadata: &[Metadata]) -> Vec<u8> {
     let metadata = metadata.iter().map(|about| wire::MetricMetadata {
         r#type: MetricType::from_str_name(&about.r#type.to_uppercase()).unwrap() as i32,
         metric_family_name: about.metric.clone(),

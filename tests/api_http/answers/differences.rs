@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::compare::Difference::{self, ExtraMembers, Order, Ours};
 
 /// Returns the expected differences by request name.
-pub fn by_name() -> BTreeMap<&'static str, Difference> {
+pub(super) fn by_name() -> BTreeMap<&'static str, Difference> {
     let same = |how: Difference, names: &[&'static str]| names.iter().map(|name| (*name, how)).collect::<Vec<_>>();
     let mut all = [same(Order, &UNORDERED), same(ExtraMembers, &EXTRA_MEMBERS)].concat();
     all.extend(PROMETHEUS_BUGS.iter().flat_map(|(_, answers)| answers.iter().map(|(name, ours)| (*name, Ours(ours)))));

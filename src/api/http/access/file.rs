@@ -33,7 +33,7 @@ impl HasKind for WebError {
 /// A permission granted to a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub(crate) enum Role {
     /// Run queries and look-ups.
     Read,
     /// Write samples and rules.
@@ -46,7 +46,7 @@ impl Role {
     const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
     /// The role's name in the file.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
             Self::Write => "write",

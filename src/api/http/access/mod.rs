@@ -26,7 +26,8 @@ use tokio_rustls::TlsAcceptor;
 
 use super::reply::{ApiError, ErrorType};
 use crate::model::TenantId;
-pub use file::{Role, WebError};
+pub(super) use file::Role;
+pub use file::WebError;
 use file::{WebFile, read};
 use passwords::Passwords;
 
@@ -38,7 +39,7 @@ const PUBLIC_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/ready"];
 
 /// A user or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
+pub(super) struct Caller {
     pub name: String,
     pub roles: Vec<Role>,
     /// Tenants the caller may access; empty means all.
@@ -120,7 +121,7 @@ impl WebConfig {
 }
 
 /// Middleware that authenticates the request and adds the configured response headers.
-pub async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
+pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
     let mut response = if web.needs_login() && !PUBLIC_PATHS.contains(&request.uri().path()) {
         match web.caller(request.headers()).await {
             Some(caller) => {
@@ -151,26 +152,26 @@ async fn require(role: Role, request: Request, next: Next) -> Response {
     }
 }
 
-pub async fn require_read(request: Request, next: Next) -> Response {
+pub(super) async fn require_read(request: Request, next: Next) -> Response {
     require(Role::Read, request, next).await
 }
 
-pub async fn require_write(request: Request, next: Next) -> Response {
+pub(super) async fn require_write(request: Request, next: Next) -> Response {
     require(Role::Write, request, next).await
 }
 
 /// Requires the read role for GET, HEAD and OPTIONS, and the write role otherwise.
-pub async fn require_role_by_method(request: Request, next: Next) -> Response {
+pub(super) async fn require_role_by_method(request: Request, next: Next) -> Response {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     require(if is_read { Role::Read } else { Role::Write }, request, next).await
 }
 
-pub async fn require_admin(request: Request, next: Next) -> Response {
+pub(super) async fn require_admin(request: Request, next: Next) -> Response {
     require(Role::Admin, request, next).await
 }
 
 /// Rejects callers restricted to tenants, for routes that expose node-wide data.
-pub async fn require_all_tenants(request: Request, next: Next) -> Response {
+pub(super) async fn require_all_tenants(request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
         Some(caller) if !caller.tenants.is_empty() => {
             let message = format!("{:?} may only access its own tenants (web configuration file)", caller.name);
@@ -182,7 +183,7 @@ pub async fn require_all_tenants(request: Request, next: Next) -> Response {
 
 impl Caller {
     /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
-    pub fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
+    pub(super) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
         match (&self.tenants[..], tenant) {
             ([], tenant) => Ok(tenant.unwrap_or_else(TenantId::anonymous)),
             ([only], None) => Ok(only.clone()),

@@ -23,7 +23,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// I/O progress of one connection. Times are milliseconds since it was opened; 0 means unset.
 #[derive(Debug)]
-pub struct Activity {
+pub(super) struct Activity {
     opened: Instant,
     /// Number of requests in flight.
     requests: AtomicUsize,
@@ -38,7 +38,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         let [active, head, body, blocked] = [0, 1, 0, 0].map(AtomicU64::new);
         Self { opened: Instant::now(), requests: AtomicUsize::new(0), active, head, body, blocked }
     }
@@ -48,7 +48,7 @@ impl Activity {
     }
 
     /// Records a read; `awaits_head` is true if it ended inside a request head.
-    pub fn read(&self, awaits_head: bool) {
+    pub(super) fn read(&self, awaits_head: bool) {
         self.active.store(self.now(), Ordering::Relaxed);
         self.body.store(0, Ordering::Relaxed);
         // Trickling bytes do not extend the head timeout.
@@ -56,7 +56,7 @@ impl Activity {
     }
 
     /// Records that reading the request body would block.
-    pub fn awaits_body(&self) {
+    pub(super) fn awaits_body(&self) {
         self.mark(&self.body, true);
     }
 
@@ -70,23 +70,23 @@ impl Activity {
     }
 
     /// Records whether a write made progress or blocked.
-    pub fn wrote(&self, progressed: bool) {
+    pub(super) fn wrote(&self, progressed: bool) {
         self.mark(&self.blocked, !progressed);
     }
 
     /// Records the start of a request.
-    pub fn begin(&self) {
+    pub(super) fn begin(&self) {
         self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records the end of a response.
-    pub fn end(&self) {
+    pub(super) fn end(&self) {
         self.active.store(self.now(), Ordering::Relaxed);
         self.requests.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns the reason to close the connection now, if any.
-    pub fn close_reason(&self, crowded: bool) -> Option<&'static str> {
+    pub(super) fn close_reason(&self, crowded: bool) -> Option<&'static str> {
         let now = self.now();
         let longer = |since: &AtomicU64, timeout: Duration| {
             let since = since.load(Ordering::Relaxed);

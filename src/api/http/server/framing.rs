@@ -22,7 +22,7 @@ const MAX_HEADERS: usize = 100;
 
 /// Tracks the request boundaries of one connection.
 #[derive(Debug, Default)]
-pub struct Framing {
+pub(super) struct Framing {
     state: FramingState,
     /// Number of request heads forwarded.
     requests: u64,
@@ -81,7 +81,7 @@ impl RequestHead {
 
 /// A query string that was cut out of a request.
 #[derive(Debug, PartialEq, Eq)]
-pub struct CutQuery {
+pub(super) struct CutQuery {
     /// Number of the request on its connection, from 0.
     pub request: u64,
     /// The query string, without the question mark.
@@ -90,7 +90,7 @@ pub struct CutQuery {
 
 impl Framing {
     /// Whether a request head is incomplete, or no request has arrived yet.
-    pub fn awaits_head(&self) -> bool {
+    pub(super) fn awaits_head(&self) -> bool {
         match &self.state {
             FramingState::RequestHead(head) => !head.seen.is_empty() || self.requests == 0,
             _ => false,
@@ -98,12 +98,12 @@ impl Framing {
     }
 
     /// Whether the body of a request is not complete.
-    pub fn awaits_body(&self) -> bool {
+    pub(super) fn awaits_body(&self) -> bool {
         !matches!(self.state, FramingState::RequestHead(_) | FramingState::Other)
     }
 
     /// Bytes read but not yet forwarded.
-    pub fn held_bytes(&self) -> usize {
+    pub(super) fn held_bytes(&self) -> usize {
         match &self.state {
             FramingState::RequestHead(head) => head.seen.len(),
             _ => 0,
@@ -111,7 +111,7 @@ impl Framing {
     }
 
     /// Processes `read` and returns the bytes to forward, borrowed if unchanged.
-    pub fn pass<'a>(&mut self, read: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
+    pub(super) fn pass<'a>(&mut self, read: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
         let mut changed: Option<Vec<u8>> = None;
         let mut rest = read;
         while !rest.is_empty() {

@@ -72,11 +72,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A query string that `framing` cut out of the request line.
 #[derive(Debug, Clone)]
-pub struct LongQuery(pub Bytes);
+pub(super) struct LongQuery(pub Bytes);
 
 /// The peer address of a request: the client or a proxy.
 #[derive(Debug, Clone, Copy)]
-pub struct ClientAddress(pub IpAddr);
+pub(super) struct ClientAddress(pub IpAddr);
 
 /// Serves `routes` on `listener` with the TLS and authentication of `web`. After `stop`, waits for requests in flight.
 pub async fn serve(

@@ -18,7 +18,7 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 const MAX_DRAIN_BYTES: usize = 256 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct RequestBody {
+pub(super) struct RequestBody {
     /// `None` only during drop.
     body: Option<Incoming>,
     /// The client sent `Expect`, and transmits the body only on request.
@@ -26,7 +26,7 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    pub fn new(headers: &HeaderMap, body: Incoming) -> Self {
+    pub(super) fn new(headers: &HeaderMap, body: Incoming) -> Self {
         Self { body: Some(body), expects_continue: headers.contains_key(header::EXPECT) }
     }
 }

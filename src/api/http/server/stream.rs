@@ -22,10 +22,10 @@ use super::framing::{CutQuery, Framing};
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 /// Query strings that were cut out of the requests of one connection, in order.
-pub type CutQueries = Arc<Mutex<VecDeque<CutQuery>>>;
+pub(super) type CutQueries = Arc<Mutex<VecDeque<CutQuery>>>;
 
 /// A socket that is read by hyper.
-pub struct HttpStream<S> {
+pub(super) struct HttpStream<S> {
     socket: S,
     framing: Framing,
     /// Bytes not yet delivered to hyper, and the read offset into them.
@@ -60,7 +60,7 @@ impl Drop for BufferedShare {
 
 impl<S> HttpStream<S> {
     /// `held` counts the bytes buffered by all connections.
-    pub fn new(socket: S, queries: CutQueries, activity: Arc<Activity>, held: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(socket: S, queries: CutQueries, activity: Arc<Activity>, held: Arc<AtomicUsize>) -> Self {
         let held = BufferedShare { bytes: 0, total: held };
         Self { socket, framing: Framing::default(), pending: (Vec::new(), 0), queries, activity, held }
     }
