@@ -408,3 +408,24 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     check(&cluster, &ledger, base, to).await;
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_of_overlapping_new_series_are_not_rejected_below_the_limit() {
+    use crate::support::writer::{encode, send};
+
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(dir.path(), 3, SHARDS).await;
+    let (apis, t) = (cluster.apis(), now_ms());
+    for round in 0..40_u64 {
+        let write = async |writer: u64| {
+            tokio::time::sleep(Duration::from_millis(writer * (round % 8))).await;
+            let row = |i: u64| (vec![("__name__", format!("m{round}")), ("i", i.to_string())], vec![(t, 1.0)]);
+            send(&apis[0], encode(&(0..5 + 3 * writer).map(row).collect::<Vec<_>>())).await.unwrap()
+        };
+        for (status, body) in futures::future::join_all((0..6).map(write)).await {
+            // A busy machine may cause an election, and with it a 503.
+            assert!(matches!(status, 204 | 503), "{status} {body}");
+        }
+    }
+    cluster.stop_all().await;
+}

@@ -8,8 +8,8 @@
 //!
 //! *Not here:* identifying new series (the shard's head), the value of the limit (`config`).
 
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -64,10 +64,18 @@ impl SeriesBudget {
         self.quota_lock.lock().await
     }
 
-    /// Number of distinct `hashes` that are not reserved yet.
-    pub fn unreserved(&self, hashes: impl Iterator<Item = u64>) -> u64 {
-        let counts = self.counts.lock();
-        hashes.filter(|hash| !counts.reserved.contains_key(hash)).collect::<HashSet<u64>>().len() as u64
+    /// Joins other requests' reservations of `hashes`. These series need no further quota, whether the other
+    /// requests are applied or fail.
+    pub fn share_reserved(self: &Arc<Self>, hashes: impl Iterator<Item = u64>) -> SeriesReservation {
+        let mut counts = self.counts.lock();
+        let mut shared = Vec::new();
+        for hash in hashes {
+            if let Some(requests) = counts.reserved.get_mut(&hash) {
+                *requests += 1;
+                shared.push(hash);
+            }
+        }
+        SeriesReservation { budget: Arc::clone(self), hashes: shared }
     }
 
     /// Returns the reserved series plus `in_heads()`, and the number of the last grant included. If series are applied
@@ -166,6 +174,16 @@ pub struct SeriesReservation {
 }
 
 impl SeriesReservation {
+    pub fn hashes(&self) -> &[u64] {
+        &self.hashes
+    }
+
+    /// Takes over another reservation of the same budget.
+    pub fn merge(mut self, mut other: Self) -> Self {
+        self.hashes.append(&mut other.hashes);
+        self
+    }
+
     /// Marks the series as applied on this node, which has already counted them as held.
     pub fn applied(mut self) {
         self.hashes.clear();
@@ -336,5 +354,16 @@ mod tests {
         assert!(budgets.tenants.read().len() < 4 * EVICTION_THRESHOLD, "{}", budgets.tenants.read().len());
         assert_eq!(of("stored".into()).active(), 3);
         assert!(Arc::ptr_eq(&used, &of("in-use".into())));
+    }
+
+    #[test]
+    fn a_shared_reservation_outlives_the_request_that_made_it() {
+        let budget = Arc::new(SeriesBudget::default());
+        let (first, _) = reserve(&budget, [1, 2], 2);
+        let shared = budget.share_reserved([2, 3].into_iter());
+        drop(first);
+        assert_eq!((shared.hashes(), budget.active()), (&[2][..], 1));
+        drop(shared);
+        assert_eq!(budget.active(), 0);
     }
 }

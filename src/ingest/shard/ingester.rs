@@ -188,10 +188,7 @@ impl Shard {
         let unknown = self.without_late(request, unknown, outcome);
         let reserved = match unknown.is_empty() {
             true => None,
-            false => {
-                let known = self.returning(request, &unknown);
-                Some(reserve_new_series(request, (&unknown, &known), &mut section, &mut kept, outcome).await)
-            }
+            false => Some(reserve_new_series(self, request, &unknown, &mut section, &mut kept, outcome).await),
         };
         put_rows(request, &kept, &mut section);
         metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
@@ -293,12 +290,14 @@ fn put_rows(request: IngestRequest<'_>, kept: &[(u32, SeriesRef)], section: &mut
 
 /// Reserves quota for new series and declares them in the section. Cluster-wide quota comes from the coordinator.
 async fn reserve_new_series(
+    shard: &Shard,
     request: IngestRequest<'_>,
-    (unknown, known): (&[u32], &HashSet<u64>),
+    unknown: &[u32],
     section: &mut SectionBuilder,
     kept: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
 ) -> SeriesReservation {
+    let known = &mut shard.returning(request, unknown);
     if !request.accepts_new_series {
         // Series that a flush just retired do not count as new.
         let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
@@ -318,10 +317,16 @@ async fn reserve_new_series(
         return declare_new_series(request, guard, (unknown, known), section, kept, outcome);
     };
     let _quota_lock = request.budget.quota_lock().await;
-    let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
-    let hashes = hashes.filter(|hash| !known.contains(hash));
-    let grant = quotas.grant(request.tenant, request.series_limit, request.budget.unreserved(hashes)).await;
-    declare_new_series(request, request.budget.reserve_granted(grant), (unknown, known), section, kept, outcome)
+    // Concurrent requests may bring the same series. Reservations are checked before the head, so a series that is
+    // applied meanwhile is found in one of them.
+    let hash = |index: &u32| request.batch.series[*index as usize].hash;
+    let shared = request.budget.share_reserved(unknown.iter().map(hash));
+    known.extend(shared.hashes());
+    known.extend(shard.resolve(request, unknown, false).0.iter().map(|(index, _)| hash(index)));
+    let wanted = unknown.iter().map(hash).filter(|hash| !known.contains(hash)).collect::<HashSet<u64>>().len();
+    let grant = quotas.grant(request.tenant, request.series_limit, wanted as u64).await;
+    let guard = request.budget.reserve_granted(grant);
+    declare_new_series(request, guard, (unknown, known), section, kept, outcome).merge(shared)
 }
 
 /// Reserves each new series and declares it in the section. Series over the limit are rejected.
