@@ -49,10 +49,12 @@ pub enum Reason {
     SampleOutOfOrder,
     /// A new series while the heads are at their memory limit.
     HeadFull,
+    /// A new HA cluster while the tenant is at its limit of them.
+    TooManyHaClusters,
 }
 
 impl Reason {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 17] = [
         Self::LabelInvalid,
         Self::DuplicateLabelNames,
         Self::LabelSetTooLong,
@@ -69,6 +71,7 @@ impl Reason {
         Self::TooManyWindows,
         Self::SampleOutOfOrder,
         Self::HeadFull,
+        Self::TooManyHaClusters,
     ];
 
     /// Value of the metric label `reason` (Mimir's, where it has one).
@@ -90,6 +93,7 @@ impl Reason {
             Self::TooManyWindows => "too_many_windows",
             Self::SampleOutOfOrder => "sample_out_of_order",
             Self::HeadFull => "head_full",
+            Self::TooManyHaClusters => "too_many_ha_clusters",
         }
     }
 
@@ -117,6 +121,7 @@ impl Reason {
             Self::TooManyWindows => "err-metrolith-too-many-windows",
             Self::SampleOutOfOrder => "err-mimir-sample-out-of-order",
             Self::HeadFull => "err-metrolith-head-full",
+            Self::TooManyHaClusters => "err-mimir-tenant-too-many-ha-clusters",
         }
     }
 

@@ -95,13 +95,14 @@ impl Ingest {
         decoder.decode(protocol, body, tenant, &self.decode_limits)?;
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
         permit.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
-        let rejected = std::mem::take(&mut decoder.rejected);
+        let mut rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
         let dropped = match limits.accept_ha_samples {
-            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits)).await?,
+            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits, &mut rejected)).await?,
             false => HaDropCounts::default(),
         };
-        let sent = decoder.batch.samples.len() + decoder.batch.histograms.len();
+        // Count by series: the samples of dropped series are still in the batch.
+        let sent = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
         self.rates.admit_samples(tenant, &limits, sent)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
         // Report dropped HA samples as written, so that their sender sees no error.

@@ -48,3 +48,21 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
     );
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_standby_uses_no_rate_and_a_cluster_over_the_limit_loses_only_its_own_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let setup = Setup::new(dir.path()).flag("limits-accept-ha-samples", "true").flag("limits-ha-max-clusters", "1");
+    let node = setup.flag("limits-ingestion-rate", "0.001").flag("limits-ingestion-burst-size", "2").start().await;
+    let now = now_ms();
+    until("the HA tracker to be ready", Duration::from_secs(30), async || {
+        (write(&node.api, "a", now - 2, 1.0).await != 503).then_some(())
+    })
+    .await;
+    for replica in ["b", "b", "b", "a"] {
+        assert_eq!(write(&node.api, replica, now - 1, 2.0).await, 400, "cluster two is over the limit");
+    }
+    let stored = node.api.instant("sum(count_over_time(up[1m]))", now).await.unwrap();
+    assert_eq!(stored[0]["value"][1], "2");
+    node.stop().await;
+}

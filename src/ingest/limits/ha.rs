@@ -10,15 +10,20 @@
 //!
 //! *Not here:* electing replicas (`alerting::elections`).
 
+use std::collections::HashMap;
 use std::ops::Range;
 
 use futures::future::BoxFuture;
 
 use crate::config::Limits;
-use crate::error::Error;
+use crate::error::{Error, Kind};
+use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{Ingest, IngestError};
 use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, TenantId};
+
+/// Each replica beyond the limit of clusters costs a proposal, so a request with more of them is rejected as a whole.
+const MAX_REJECTED_REPLICAS: usize = 100;
 
 /// One sender of an HA pair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,22 +57,40 @@ impl Ingest {
         tenant: &TenantId,
         batch: &mut Batch,
         limits: &Limits,
+        rejected: &mut Rejections,
     ) -> Result<HaDropCounts, IngestError> {
-        let mut known: Vec<(HaReplica, bool)> = Vec::new();
+        // Whether each replica is elected, or why its cluster is rejected.
+        let mut verdicts: HashMap<String, HashMap<String, Result<bool, Error>>> = HashMap::new();
+        let mut over_limit = 0;
         for row in &batch.series {
             let Some((cluster, name)) = replica_of(batch.labels_of(row), limits) else { continue };
-            if known.iter().any(|(replica, _)| replica.cluster == cluster && replica.name == name) {
+            if verdicts.get(cluster).is_some_and(|replicas| replicas.contains_key(name)) {
                 continue;
             }
             let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
             let elections = self.elections.get().ok_or(IngestError::NoShards)?;
-            let is_elected = elections.is_elected(replica.clone(), limits.ha_max_clusters).await;
-            known.push((replica, is_elected.map_err(IngestError::Election)?));
+            let verdict = elections.is_elected(replica, limits.ha_max_clusters).await;
+            if let Err(e) = &verdict {
+                over_limit += 1;
+                if e.kind != Kind::Invalid || over_limit > MAX_REJECTED_REPLICAS {
+                    return Err(IngestError::Election(e.clone()));
+                }
+            }
+            verdicts.entry(cluster.to_owned()).or_default().insert(name.to_owned(), verdict);
         }
-        let is_elected = |cluster: &str, name: &str| {
-            known.iter().any(|(replica, elected)| *elected && replica.cluster == cluster && replica.name == name)
-        };
-        let dropped = keep_elected(batch, tenant, limits, is_elected);
+        let verdict = |cluster: &str, name: &str| verdicts.get(cluster)?.get(name);
+        if over_limit > 0 {
+            let Batch { labels, series, .. } = batch;
+            series.retain(|row| {
+                let replica = replica_of(&labels[row.labels.start as usize..row.labels.end as usize], limits);
+                let Some(Err(e)) = replica.and_then(|(cluster, name)| verdict(cluster, name)) else { return true };
+                let samples = (row.samples.len() + row.histograms.len()) as u64;
+                rejected.add(Reason::TooManyHaClusters, samples, || e.message.clone());
+                false
+            });
+        }
+        let dropped =
+            keep_elected(batch, tenant, limits, |cluster, name| matches!(verdict(cluster, name), Some(Ok(true))));
         self.metrics.ha_dropped.inc_by(dropped.samples + dropped.histograms);
         Ok(dropped)
     }
