@@ -267,6 +267,7 @@ pub struct Metrics {
     exemplars: Family<TenantLabel, Counter>,
     dropped_exemplars: Family<TenantLabel, Counter>,
     rejected: Family<RejectLabels, Counter>,
+    rate_limited: Family<TenantLabel, Counter>,
 }
 
 impl Metrics {
@@ -279,7 +280,20 @@ impl Metrics {
         let help = "Exemplars dropped: older than those kept, or of a series without samples";
         registry.register("dropped_exemplars", help, m.dropped_exemplars.clone());
         registry.register("rejected_samples", "Samples rejected, by reason", m.rejected.clone());
+        let help = "Write requests rejected by limits.ingestion_rate or limits.request_rate";
+        registry.register("write_rate_limited", help, m.rate_limited.clone());
         m
+    }
+
+    /// Only tenants that have stored something are named in labels, because clients can invent any number of names.
+    fn has_stored(&self, tenant: &TenantId) -> bool {
+        let label = TenantLabel { tenant: tenant.as_str().to_owned() };
+        [&self.written, &self.histograms, &self.exemplars].iter().any(|family| family.get(&label).is_some())
+    }
+
+    pub fn record_rate_limited(&self, tenant: &TenantId) {
+        let name = if self.has_stored(tenant) { tenant.as_str() } else { "" };
+        self.rate_limited.get_or_create(&TenantLabel { tenant: name.to_owned() }).inc();
     }
 
     /// Records a finished request. Call it once per request, because the label lookups are too slow per sample.
@@ -298,9 +312,7 @@ impl Metrics {
         if outcome.rejected.is_empty() && outcome.dropped_exemplars == 0 {
             return;
         }
-        let has_stored =
-            || [&self.written, &self.histograms, &self.exemplars].iter().any(|f| f.get(&label()).is_some());
-        let name = if has_stored() || holds_series() { tenant.as_str() } else { "" };
+        let name = if self.has_stored(tenant) || holds_series() { tenant.as_str() } else { "" };
         if outcome.dropped_exemplars > 0 {
             let label = TenantLabel { tenant: name.to_owned() };
             self.dropped_exemplars.get_or_create(&label).inc_by(outcome.dropped_exemplars);

@@ -87,7 +87,8 @@ impl Ingest {
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         let (began, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
-        self.rates.admit_request(tenant, &limits)?;
+        let count_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
+        self.rates.admit_request(tenant, &limits).inspect_err(count_limited)?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let unpacked = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
         permit.grow(unpacked.saturating_mul(2))?;
@@ -103,7 +104,7 @@ impl Ingest {
         };
         // Count by series: the samples of dropped series are still in the batch.
         let sent = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
-        self.rates.admit_samples(tenant, &limits, sent)?;
+        self.rates.admit_samples(tenant, &limits, sent).inspect_err(count_limited)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
         // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;

@@ -22,6 +22,8 @@ async fn writes_above_the_rate_limits_are_rejected() {
         let wait: u64 = refused.header("retry-after").parse().unwrap();
         assert!((980..=991).contains(&wait), "{wait}");
         assert!(refused.body.contains(setting), "{}", refused.body);
+        let counted = format!("metrolith_write_rate_limited_total{{tenant=\"{tenant}\"}} 1");
+        assert!(node.get("/metrics").await.body.contains(&counted));
         assert_eq!(node.instant_as(Some(tenant), "count({__name__=~'.+'}) == 1", t).await.matches("value").count(), 1);
     }
     assert_eq!(node.write(vec![metric("free", &[(t, 1.0)]); 2]).await.status, STORED);

@@ -38,8 +38,9 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
     (node, base)
 }
 
-/// Metrics that exist only with TLS, with a table modified by another tool, or with HA pairs.
-const CONDITIONAL_METRICS: [&str; 3] = [
+/// Metrics that exist only with rate limits, with TLS, with a table modified by another tool, or with HA pairs.
+const CONDITIONAL_METRICS: [&str; 4] = [
+    "metrolith_write_rate_limited_total",
     "metrolith_grpc_certificate_expiry_timestamp_seconds",
     "metrolith_catalog_blocked_versions",
     "metrolith_ha_elected_replica_timestamp_seconds",
