@@ -76,7 +76,7 @@ impl WebConfig {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let path = path.clone();
             let Ok(found) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
-            match found {
+            match found.map_err(|e| e.to_string()).and_then(|found| self.unless_emptied(found)) {
                 Ok(found) if found != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");
                     self.0.current.store(Arc::new(found));
@@ -90,6 +90,15 @@ impl WebConfig {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Rejects an empty file in place of one with settings: a file that is being rewritten must not open the node.
+    fn unless_emptied(&self, found: WebFile) -> Result<WebFile, String> {
+        let is_open = |file: &WebFile| !file.needs_login() && file.keys.is_none();
+        if is_open(&found) && found.headers.is_empty() && !is_open(&self.0.current.load()) {
+            return Err("the file is empty: restart the node to turn off authentication and TLS".to_owned());
+        }
+        Ok(found)
     }
 
     /// Whether requests must authenticate.
@@ -189,10 +198,30 @@ impl Caller {
             ([only], None) => Ok(only.clone()),
             (known, tenant) => {
                 let tenant = tenant.unwrap_or_else(TenantId::anonymous);
-                let message = || format!("{:?} may not access tenant {tenant} (web configuration file)", self.name);
+                let message = || {
+                    format!(
+                        "{:?} may not access tenant {tenant} (web configuration file): check X-Scope-OrgID",
+                        self.name
+                    )
+                };
                 let is_known = known.contains(&tenant);
                 if is_known { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, message())) }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_emptied_file_does_not_turn_authentication_off() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let empty = read(file.path()).unwrap();
+        std::fs::write(&file, format!("bearer_tokens: {{a: {}}}", "a".repeat(64))).unwrap();
+        let web = WebConfig::open(file.path().to_str().unwrap()).unwrap();
+        assert!(web.unless_emptied(empty).is_err());
+        assert!(web.unless_emptied(read(file.path()).unwrap()).is_ok());
     }
 }
