@@ -171,7 +171,10 @@ impl Reload {
         }
         let tenants: BTreeSet<&TenantId> = old.overrides.keys().chain(new.overrides.keys()).collect();
         for tenant in tenants.into_iter().filter(|tenant| old.limits_of(tenant) != new.limits_of(tenant)) {
-            tracing::info!(%tenant, "the limits of a tenant have changed");
+            let [from, to] = [old, new].map(|config| values_of(&mut config.limits_of(tenant).clone()));
+            for (limit, to) in to.iter().filter(|(limit, to)| from.get(*limit) != Some(*to)) {
+                tracing::info!(%tenant, limit, from = from.get(limit), to, "the limits of a tenant have changed");
+            }
         }
         pending.retain(|setting, value| to.get(setting) != Some(value));
         let structured = [

@@ -126,7 +126,7 @@ macro_rules! whole {
         impl Value for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
                 // YAML generators write three million as 3e+06.
-                let whole = || text.parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
+                let whole = || text.replace('_', "").parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
                 let number = text.parse().ok().or_else(|| <$ty>::try_from(whole()? as u64).ok());
                 *self = number.ok_or_else(|| format!("expected a whole number, got {text:?}"))?;
                 Ok(())
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn integers_may_use_float_notation() {
         let mut series = 0_u64;
-        for (text, expected) in [("7", 7), ("3e+06", 3_000_000), ("3.5e+06", 3_500_000), ("2.0", 2)] {
+        for (text, expected) in [("7", 7), ("3e+06", 3_000_000), ("3.5e+06", 3_500_000), ("2.0", 2), ("1_000", 1000)] {
             series.set(text).unwrap();
             assert_eq!(series, expected);
         }
