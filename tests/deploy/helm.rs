@@ -79,3 +79,21 @@ fn the_chart_passes_lint_and_rejects_unknown_values() {
     let version = yaml("helm/metrolith/Chart.yaml").remove(0);
     assert_eq!(string(&version, "/appVersion"), env!("CARGO_PKG_VERSION"));
 }
+
+#[test]
+fn rules_and_the_web_configuration_come_from_the_values() {
+    let rules = format!("rules.own={}", path("compose/alerts.yml").display());
+    let Some(release) = objects(&["--set-file", &rules, "--set", "web.secret=web,web.https=true,bucketSecret="]) else {
+        return;
+    };
+    let of_kind = |kind: &str| &release[&(kind.to_owned(), "metrolith".to_owned())];
+    assert_eq!(string(of_kind("ConfigMap"), "/data/own.rules.yml"), text("compose/alerts.yml"));
+    assert_eq!(config(&release).rule_files.0, ["/etc/metrolith/*.rules.yml"]);
+    assert_eq!(config(&release).web_config_file, "/etc/metrolith-web/web.yml");
+    let container = &of_kind("StatefulSet")["spec"]["template"]["spec"]["containers"][0];
+    assert_eq!(string(container, "/readinessProbe/httpGet/scheme"), "HTTPS");
+    assert!(container.get("envFrom").is_none());
+    let chart = path("helm/metrolith");
+    let shadowed = helm(&["template", chart.to_str().unwrap(), "--set", "config.bucket=s3://mine"]).unwrap();
+    assert!(String::from_utf8_lossy(&shadowed.stderr).contains("config.bucket is set by the chart"));
+}

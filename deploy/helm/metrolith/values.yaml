@@ -2,6 +2,7 @@
 image:
   repository: registry.example.org/metrolith
   tag: ""
+imagePullSecrets: []
 
 # Number of nodes. Before lowering it, run `metrolith cluster drain` and `remove` for the nodes that will go.
 replicas: 3
@@ -27,6 +28,15 @@ config:
 # with and without TLS cannot communicate, so scale a running cluster to 0 replicas before switching.
 tlsSecret: ""
 tlsServerName: metrolith.internal
+
+# Rule files, as a map from a name to the file's text: --set-file rules.node=node.yml
+rules: {}
+
+web:
+  # Secret with web.yml (docs/security.md) and the certificates that it names.
+  secret: ""
+  # Set this if web.yml turns on TLS, so that the probes use HTTPS.
+  https: false
 
 storage:
   size: 50Gi

@@ -17,5 +17,10 @@
 {{- $tls := "/etc/metrolith-tls" -}}
 {{- $_ := set $fixed "grpc_tls" (dict "cert_file" (printf "%s/tls.crt" $tls) "key_file" (printf "%s/tls.key" $tls) "ca_file" (printf "%s/ca.crt" $tls) "server_name" .Values.tlsServerName) -}}
 {{- end -}}
+{{- if .Values.rules }}{{ $_ := set $fixed "rule_files" (list "/etc/metrolith/*.rules.yml") }}{{ end -}}
+{{- if .Values.web.secret }}{{ $_ := set $fixed "web_config_file" "/etc/metrolith-web/web.yml" }}{{ end -}}
+{{- range keys $fixed -}}
+{{- if hasKey $.Values.config . }}{{ fail (printf "config.%s is set by the chart: see values.yaml" .) }}{{ end -}}
+{{- end -}}
 {{- toYaml (mergeOverwrite (deepCopy .Values.config) $fixed) -}}
 {{- end }}

@@ -6,3 +6,6 @@ metadata:
 data:
   metrolith.yaml: |
     {{- include "metrolith.config" . | nindent 4 }}
+  {{- range $name, $text := .Values.rules }}
+  {{ $name }}.rules.yml: {{ toJson $text }}
+  {{- end }}

@@ -20,11 +20,14 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9009"
         # A configuration change triggers a rolling restart.
-        checksum/config: {{ include "metrolith.config" . | sha256sum }}
+        checksum/config: {{ include (print .Template.BasePath "/configmap.yaml") . | sha256sum }}
     spec:
       automountServiceAccountToken: false
       {{- with .Values.serviceAccountName }}
       serviceAccountName: {{ . }}
+      {{- end }}
+      {{- with .Values.imagePullSecrets }}
+      imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with .Values.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
@@ -71,24 +74,26 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+          {{- if .Values.bucketSecret }}
           envFrom:
             # AWS_REGION, AWS_ACCESS_KEY_ID, …; not needed with workload identity.
             - secretRef: {name: {{ .Values.bucketSecret }}, optional: true}
+          {{- end }}
           ports:
             - {name: http, containerPort: 9009}
             - {name: grpc, containerPort: 9095}
           # Succeeds as soon as the process runs, even while it waits for its cluster.
           startupProbe:
-            httpGet: {path: /-/healthy, port: http}
+            httpGet: {path: /-/healthy, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
             periodSeconds: 5
             failureThreshold: 360
           livenessProbe:
-            httpGet: {path: /-/healthy, port: http}
+            httpGet: {path: /-/healthy, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /-/ready, port: http}
+            httpGet: {path: /-/ready, port: http{{ if .Values.web.https }}, scheme: HTTPS{{ end }}}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
@@ -107,11 +112,17 @@ spec:
             {{- if .Values.tlsSecret }}
             - {name: tls, mountPath: /etc/metrolith-tls, readOnly: true}
             {{- end }}
+            {{- if .Values.web.secret }}
+            - {name: web, mountPath: /etc/metrolith-web, readOnly: true}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ include "metrolith.name" . }}}
         {{- with .Values.tlsSecret }}
         - {name: tls, secret: {secretName: {{ . }}}}
+        {{- end }}
+        {{- with .Values.web.secret }}
+        - {name: web, secret: {secretName: {{ . }}}}
         {{- end }}
   volumeClaimTemplates:
     - metadata:
