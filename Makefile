@@ -24,6 +24,8 @@ lint-python:
 
 clippy:
 	cargo clippy --all-targets --locked -- -D warnings
+	@# Again as releases are built: without the feature testkit, which the tests turn on.
+	cargo clippy --locked -- -D warnings
 
 test: ## unit, end-to-end and documentation tests, 40 seeds of the simulated cluster among them
 	cargo test --locked --lib --bins --tests --no-run

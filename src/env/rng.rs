@@ -32,6 +32,7 @@ thread_local! {
 }
 
 /// Makes [`random_u64`] on this thread return the sequence of `seed`. A simulation runs on one thread.
+#[cfg(any(test, feature = "testkit"))]
 pub(crate) fn seed_thread(seed: u64) {
     FIXED.set(Some(seed));
 }

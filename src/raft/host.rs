@@ -36,7 +36,6 @@ use super::state_machine::StateMachine;
 use super::store::LogStore;
 use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
-use super::wire::Candidacy;
 use super::writer::WriterOptions;
 use crate::env::disk::{self, Disk};
 use crate::env::{Clock, Rng};
@@ -306,7 +305,8 @@ impl Host {
     }
 
     /// The durable vote of the group's replica in this node's log.
-    pub(crate) fn stored_vote(&self, id: GroupId) -> Option<Candidacy> {
+    #[cfg(any(test, feature = "testkit"))]
+    pub(crate) fn stored_vote(&self, id: GroupId) -> Option<super::Candidacy> {
         let vote = self.inner.log.group(id)?.state.lock().vote?;
         Some((vote.leader_id.term, vote.leader_id.node_id))
     }
