@@ -43,7 +43,11 @@ async fn queries_see_as_much_as_the_limits_allow() {
     let far = Limits { max_query_lookback: std::time::Duration::ZERO, ..limits.clone() };
     let node = TestNode::start_with(dir.path(), &[], &[("team", limits), ("far", far)]).await;
     let old = now - 50 * minute;
-    let samples = [metric("a", &[(old, 1.0), (now, 2.0)]), metric("b", &[(now, 1.0)]), metric("gone", &[(old, 1.0)])];
+    let samples = [
+        metric("a", &[(old, 1.0), (now - 3 * minute, 3.0), (now, 2.0)]),
+        metric("b", &[(now, 1.0)]),
+        metric("gone", &[(old, 1.0)]),
+    ];
     assert_eq!(node.write_as("team", samples.to_vec()).await.status, STORED);
     let range_as = async |tenant: &str, query: &str, start: i64| {
         let (start, end) = (seconds(start), seconds(now));
