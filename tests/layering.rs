@@ -152,8 +152,15 @@ fn a_module_imports_only_from_modules_above_its_own() {
 fn the_table_lists_exactly_the_modules_of_the_crate_in_their_order() {
     let sources = source::all();
     let lib = &sources.iter().find(|s| s.path == "src/lib.rs").unwrap().code;
-    let declared: Vec<&str> =
-        lib.lines().filter_map(|l| l.strip_prefix("pub mod ").or(l.strip_prefix("mod "))?.strip_suffix(';')).collect();
+    let declared: Vec<&str> = lib
+        .lines()
+        .filter_map(|l| {
+            l.strip_prefix("pub mod ")
+                .or(l.strip_prefix("pub(crate) mod "))
+                .or(l.strip_prefix("mod "))?
+                .strip_suffix(';')
+        })
+        .collect();
     assert_eq!(declared, ORDER, "src/lib.rs and the table of this test");
     let on_disk: BTreeSet<&str> =
         sources.iter().map(|s| s.module()[0]).filter(|m| !["lib", "main"].contains(m)).collect();
