@@ -42,7 +42,7 @@ pub(crate) fn is_seeded() -> bool {
     FIXED.get().is_some()
 }
 
-/// Returns a system random number, or the next in the sequence if the thread is [seeded](seed_thread).
+/// Returns a system random number, or the next in the sequence if the thread is seeded.
 pub(crate) fn random_u64() -> u64 {
     let Some(state) = FIXED.get() else { return rand::random() };
     let sequence = SeededRng::new(state);

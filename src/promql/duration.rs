@@ -1,7 +1,7 @@
 //! Folds duration expressions into constants, given the query's start, end and step.
 //!
 //! *Invariants:* recursion is bounded, because the parser limits the size of a duration expression. After a successful
-//! fold, every range and step in the AST is positive.
+//! fold, no range or step in the AST is negative.
 //!
 //! *Not here:* syntax (`parser`).
 

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_is_damage_at_the_end_of_the_log_only() {
+    fn a_gap_is_corruption_only_if_it_remains_after_replay() {
         assert!(told(None, [0, 1, 3]).into_state().is_err());
         assert!(told(log_id(1, 1, 4), [6]).into_state().is_err());
         // The segments holding 125 to 252 are deleted. Replay sees a purge to 124, entry 254, then a purge to 252.

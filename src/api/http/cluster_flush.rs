@@ -1,6 +1,6 @@
 //! Flushes the whole cluster to the bucket.
 //!
-//! *Invariants:* success means that each shard was flushed by a node that led it throughout, and that every table log
+//! *Invariants:* success means that each shard was flushed by a node that led it throughout, and that every catalog
 //! in the bucket has all versions committed by meta up to then.
 //!
 //! *Not here:* flushing one node (`ingest::flush::flusher`).

@@ -1,6 +1,6 @@
 //! Validates a decoded request against its tenant's limits before anything is written to the log.
 //!
-//! *Invariants:* after [`limits::admit`], the batch satisfies every limit that can be checked from the request alone.
+//! *Invariants:* after [`admit`], the batch satisfies every limit that can be checked from the request alone.
 //! Each removed row is counted with its reason. A valid request causes no allocation.
 //!
 //! *Not here:* order, duplicates and lateness (the shard's head decides them identically on all replicas), series

@@ -203,7 +203,7 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
     ((rank(upper_rank) - rank(lower_rank)) / h.count, nan_observations)
 }
 
-/// Estimates the variance, assuming that every observation lies at the midpoint of its bucket.
+/// Estimates the variance, assuming that every observation lies at its bucket's (geometric) mean.
 pub fn variance(h: &Histogram) -> f64 {
     let mean = h.sum / h.count;
     let (mut sum, mut c) = (0.0, 0.0);
