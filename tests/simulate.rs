@@ -175,7 +175,7 @@ fn rules_resume_after_a_shard_had_no_quorum_for_five_minutes() {
 }
 
 #[test]
-fn retention_bounds_the_size_of_the_bucket() {
+fn retention_bounds_the_size_of_the_data_files() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
