@@ -1,10 +1,9 @@
 //! Checkpoints: a table's state at one version as a Parquet file, so that readers need not replay the log.
 //!
 //! *Invariants:* the format is Delta's classic single-file checkpoint. The hint `_last_checkpoint` is written after the
-//! file that it points to. Checkpoints are only an optimisation: the log is complete, and a corrupt checkpoint is
-//! skipped.
+//! file that it points to. A file with a checksum is verified before its pages are decoded.
 //!
-//! *Not here:* scheduling checkpoints (`meta::copier`).
+//! *Not here:* scheduling checkpoints (`meta::copier`), deleting them (`store::gc`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,6 +25,7 @@ use parquet::file::properties::WriterProperties;
 use serde::{Deserialize, Serialize};
 
 use super::actions::{ActionLine, Add, Format, MetaData, Protocol, Remove, Txn};
+use super::checksum;
 use super::snapshot::TableSnapshot;
 use crate::env::work;
 use crate::store::bucket::Bucket;
@@ -50,6 +50,8 @@ pub(crate) struct Checkpoint {
     pub(crate) snapshot: TableSnapshot,
     /// Whether Metrolith wrote this checkpoint.
     pub(crate) is_ours: bool,
+    /// Whether the file has a checksum, which proves that it is intact.
+    pub(crate) is_verified: bool,
     /// Number of actions in the checkpoint.
     size: u64,
 }
@@ -60,10 +62,10 @@ pub(crate) async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(
     let key = layout::checkpoint(snapshot.dir(), version);
     let (bytes, size) = encode(snapshot).map_err(|e| Error::corrupt(&key, e))?;
     bucket.put(&key, bytes).await?;
-    name(bucket, snapshot.dir(), version, size).await
+    write_hint(bucket, snapshot.dir(), version, size).await
 }
 
-async fn name(bucket: &Bucket, dir: &TableDir, version: u64, size: u64) -> Result<(), Error> {
+async fn write_hint(bucket: &Bucket, dir: &TableDir, version: u64, size: u64) -> Result<(), Error> {
     let key = layout::last_checkpoint(dir);
     let hint = serde_json::to_vec(&CheckpointHint { version, size }).map_err(|e| Error::corrupt(&key, e))?;
     bucket.put(&key, hint.into()).await
@@ -82,7 +84,7 @@ pub(crate) async fn remove_from(
         None => None,
     };
     match remaining {
-        Some((version, size)) => name(bucket, dir, version, size).await?,
+        Some((version, size)) => write_hint(bucket, dir, version, size).await?,
         None => bucket.delete(&layout::last_checkpoint(dir)).await?,
     }
     for version in versions.range(first..) {
@@ -142,11 +144,15 @@ fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
         let columns: Result<Vec<(&str, ArrayRef)>, ArrowError> =
             columns.into_iter().map(|(name, column)| Ok((name, Arc::new(column?) as ArrayRef))).collect();
         let batch = RecordBatch::try_from_iter_with_nullable(columns?.into_iter().map(|(name, c)| (name, c, true)))?;
-        let properties = WriterProperties::builder().set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?)).build();
+        let properties = WriterProperties::builder()
+            .set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?))
+            .set_key_value_metadata(Some(vec![checksum::placeholder()]))
+            .build();
         let mut out = Vec::new();
         let mut writer = ArrowWriter::try_new(&mut out, batch.schema(), Some(properties))?;
         writer.write(&batch)?;
         writer.close()?;
+        checksum::fill(&mut out)?;
         Ok(out.into())
     };
     build().map(|bytes| (bytes, rows.len() as u64)).map_err(|e| e.to_string())
@@ -291,7 +297,9 @@ fn protocol_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
 }
 
 fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, String> {
-    let reader = ParquetRecordBatchReaderBuilder::try_new(bytes).and_then(|b| b.build()).map_err(|e| e.to_string())?;
+    let builder = ParquetRecordBatchReaderBuilder::try_new(bytes.clone()).map_err(|e| e.to_string())?;
+    let is_verified = checksum::verify(&bytes, builder.metadata().file_metadata())?;
+    let reader = builder.build().map_err(|e| e.to_string())?;
     let is_ours = match reader.schema().field_with_name("add").map(|add| add.data_type()) {
         Ok(DataType::Struct(fields)) => fields.iter().map(|field| field.name().as_str()).eq(ADD_FIELDS),
         _ => false,
@@ -323,7 +331,7 @@ fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, Stri
     }
     snapshot.set_version(version);
     snapshot.index();
-    Ok(Checkpoint { snapshot, is_ours, size })
+    Ok(Checkpoint { snapshot, is_ours, is_verified, size })
 }
 
 /// The fields of one action in one row.

@@ -20,6 +20,7 @@
 pub mod actions;
 mod base;
 pub(crate) mod checkpoint;
+mod checksum;
 pub(crate) mod foreign;
 pub(crate) mod horizon;
 pub(crate) mod horizon_file;

@@ -233,12 +233,29 @@ async fn table_loads_despite_a_corrupt_checkpoint() {
         damaged[at] ^= 0x55;
         damaged.truncate(intact.len() - at % 3);
         bucket.put(&key, damaged.into()).await.unwrap();
-        // Parquet may not detect flipped bits inside a value; the table must still load at the right version.
         let read = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
-        assert_eq!(read.version(), Some(2));
+        assert_eq!((read.version(), read.blocks()), (Some(2), snapshot.blocks()), "byte {at}");
     }
     bucket.put(&layout::last_checkpoint(&dir()), Bytes::from_static(b"{")).await.unwrap();
     assert_eq!(Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap().blocks().len(), 3);
+}
+
+#[tokio::test]
+async fn no_damaged_byte_of_a_checkpoint_passes_verification() {
+    let bucket = Bucket::open("memory://").unwrap();
+    write_versions(&bucket, 0..3).await;
+    let snapshot = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
+    checkpoint::write(&bucket, &snapshot).await.unwrap();
+    let is_verified = async || checkpoint::read(&bucket, &dir(), 2).await.is_ok_and(|read| read.is_verified);
+    assert!(is_verified().await);
+    let key = layout::checkpoint(&dir(), 2);
+    let intact = bucket.get(&key).await.unwrap();
+    for at in (0..intact.len()).step_by(7) {
+        let mut damaged = intact.to_vec();
+        damaged[at] ^= 1;
+        bucket.put(&key, damaged.into()).await.unwrap();
+        assert!(!is_verified().await, "byte {at}");
+    }
 }
 
 #[tokio::test]
