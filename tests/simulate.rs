@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrolith::testkit::sim::{Options, Planted, SimOutcome, run, sizes_over_days, without_a_shard, without_meta};
+use metrolith::testkit::sim::{Options, Planted, peak_table_sizes, run, without_a_shard, without_meta};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -46,7 +46,7 @@ fn seconds() -> u64 {
     number("METROLITH_SIM_SECONDS").unwrap_or(SECONDS)
 }
 
-fn simulate(running: impl Future<Output = SimOutcome>) -> SimOutcome {
+fn simulate<T>(running: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     let outcome = runtime.block_on(running);
     // Leak the runtime: tokio would drop pending tasks in an unspecified order, and the result is already complete.
@@ -175,25 +175,14 @@ fn rules_resume_after_a_shard_had_no_quorum_for_five_minutes() {
 }
 
 #[test]
-fn retention_bounds_the_size_of_the_data_files() {
+fn retention_bounds_the_size_of_the_bucket() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
-    for expires in [true, false] {
-        let mut sizes = [0; 2];
-        let outcome = simulate(async {
-            let (outcome, found) = sizes_over_days(expires).await;
-            sizes = found;
-            outcome
-        });
-        assert!(outcome.violations.is_empty(), "{outcome:?}");
-        let [third, fifth] = sizes;
-        println!(
-            "third day {third} B, fifth day {fifth} B, {}",
-            if expires { "kept for 2 h" } else { "kept indefinitely" }
-        );
-        assert!(third > 0 && expires == (fifth < third + third / 4), "{third} {fifth}");
-    }
+    let (outcome, [earlier, later]) = simulate(peak_table_sizes());
+    assert!(outcome.violations.is_empty(), "{outcome:?}");
+    println!("peak size of the table: {earlier} B, three days later {later} B");
+    assert!(earlier > 0 && later < earlier + earlier / 4, "{earlier} B, three days later {later} B");
 }
 
 #[test]

@@ -13,13 +13,15 @@ use tokio::time::MissedTickBehavior;
 
 use super::bucket;
 use crate::api::http::Readiness;
+use crate::config::LiveConfig;
 use crate::env::Clock;
 use crate::ingest::Ingest;
 use crate::ingest::decode::exposition;
 use crate::ingest::outcome::Rejections;
 use crate::meta;
-use crate::meta::sweep::sweep;
+use crate::meta::sweep::Sweep;
 use crate::model::{Batch, Labels, NodeId, TenantId};
+use crate::store::gc::LogRetention;
 use crate::store::{self, Bucket, Tables, staged};
 use crate::telemetry::{Exposition, Metrics};
 
@@ -122,14 +124,13 @@ pub(super) fn sweep_delays(interval: Duration) -> (Duration, Duration) {
     (interval.min(FIRST_SWEEP_DELAY), interval)
 }
 
-/// Removes the files that failed flushes left in the bucket.
+/// Removes the files that tables no longer need from the bucket.
 pub(crate) struct Sweeper {
     pub bucket: Bucket,
     pub tables: Arc<Tables>,
     pub meta: meta::Client,
     pub clock: Arc<dyn Clock>,
-    /// Minimum age at which an orphan is removed.
-    pub min_age: Duration,
+    pub config: LiveConfig,
     /// The delay before the first sweep and between later sweeps.
     pub delays: (Duration, Duration),
     pub metrics: store::Metrics,
@@ -159,7 +160,9 @@ impl Sweeper {
                     continue;
                 }
             };
-            let swept = sweep(bucket, tables, views, &self.metrics, now_ms, self.min_age).await;
+            let sweep =
+                Sweep { bucket, tables, views, metrics: &self.metrics, now_ms, grace: self.config.store.gc_age };
+            let swept = sweep.run(|tenant| self.log_retention(tenant)).await;
             self.remove_staged(now_ms).await;
             tracing::info!(
                 removed = swept.removed,
@@ -170,9 +173,17 @@ impl Sweeper {
         }
     }
 
+    /// A tenant that keeps its samples for ever also keeps the whole log, which can rebuild any checkpoint.
+    fn log_retention(&self, tenant: &TenantId) -> LogRetention {
+        match self.config.limits_of(tenant).retention_ms() {
+            Some(_) => LogRetention::SinceCheckpoint,
+            None => LogRetention::All,
+        }
+    }
+
     async fn remove_staged(&self, now_ms: i64) {
         let Some(dir) = self.bucket.directory().map(Path::to_owned) else { return };
-        let before_ms = now_ms - self.min_age.as_millis() as i64;
+        let before_ms = now_ms - self.config.store.gc_age.as_millis() as i64;
         let Ok(removed) = tokio::task::spawn_blocking(move || staged::remove(&dir, before_ms)).await else { return };
         if removed.files > 0 {
             tracing::info!(removed = removed.files, "removed parts of incomplete uploads");

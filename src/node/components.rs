@@ -317,7 +317,7 @@ impl Components {
             tables: Arc::clone(&self.tables),
             meta: self.meta.clone(),
             clock: Arc::clone(&self.clock),
-            min_age: self.config.store.gc_age,
+            config: self.config.clone(),
             delays: background::sweep_delays(self.config.store.gc_interval),
             metrics: self.metrics.store.clone(),
         }

@@ -1,4 +1,4 @@
-//! Garbage collection of orphaned data files and superseded checkpoints.
+//! Garbage collection of orphaned data files, superseded checkpoints and old log entries.
 //!
 //! *Invariants:* a data file is deleted only if all of these hold:
 //! - Its name follows Metrolith's layout.
@@ -6,6 +6,9 @@
 //!   period.
 //! - Its commit is decided, so it will not be uploaded again or committed later.
 //! - A table snapshot at least as new as that decision does not list it.
+//!
+//! Checkpoints and log entries are deleted only if two later checkpoints are verified, so the table survives the loss
+//! of either. The older one has existed for the grace period, so running readers and backups start no earlier.
 //!
 //! *Terms:*
 //! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
@@ -15,14 +18,14 @@
 //! *Flow:*
 //! 1. [`candidates`] lists the old files.
 //! 2. The caller then reads meta and takes a table snapshot, which includes any file committed during the listing.
-//! 3. [`sweep`] deletes the orphans.
+//! 3. [`sweep`] deletes the orphans, then the start of the log.
 //!
 //! *Not here:* tracking decided flushes (`meta` passes its view), scheduling.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use futures::{TryStreamExt, stream};
 use object_store::ObjectMeta;
 use object_store::path::Path;
 
@@ -35,6 +38,17 @@ use crate::model::Epoch;
 
 /// Failed deletions tolerated per table. After one more, the remaining files wait for the next sweep.
 const MAX_DELETE_FAILURES: u32 = 10;
+
+/// Maximum number of log entries deleted concurrently.
+const MAX_CONCURRENT_DELETES: usize = 16;
+
+/// Which entries of a table's log the sweep keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogRetention {
+    All,
+    /// The entries from the oldest kept checkpoint onwards.
+    SinceCheckpoint,
+}
 
 /// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -51,30 +65,34 @@ pub(crate) struct SweepStats {
 pub(crate) struct SweepCandidates {
     dir: TableDir,
     objects: Vec<(ObjectMeta, DataFile, BlockOrigin)>,
-    checkpoints: Vec<(Path, u64)>,
+    /// Versions of the checkpoints that are older than the grace period.
+    checkpoints: BTreeSet<u64>,
+    /// Versions of all log entries.
+    entries: BTreeSet<u64>,
     foreign: u64,
     now_ms: i64,
     grace: Duration,
 }
 
-/// Step one: lists a table's data files and checkpoints that are older than `grace` at `now_ms`.
+/// Step one: lists a table's log entries, and its data files and checkpoints that are older than `grace` at `now_ms`.
 pub(crate) async fn candidates(
     bucket: &Bucket,
     dir: &TableDir,
     now_ms: i64,
     grace: Duration,
 ) -> Result<SweepCandidates, Error> {
-    let (objects, checkpoints) = (Vec::new(), Vec::new());
-    let mut found = SweepCandidates { dir: dir.clone(), objects, checkpoints, foreign: 0, now_ms, grace };
+    let (objects, checkpoints, entries) = Default::default();
+    let mut found = SweepCandidates { dir: dir.clone(), objects, checkpoints, entries, foreign: 0, now_ms, grace };
     let mut listed = bucket.list(&layout::table(dir), None);
     let log = layout::log(dir);
     while let Some(object) = listed.try_next().await? {
         let is_old = is_older_than(object.last_modified.timestamp_millis(), now_ms, grace);
         if object.location.prefix_matches(&log) {
-            let file = layout::parse_log_name(object.location.filename().unwrap_or_default());
-            if let Some(LogFile::Checkpoint(version)) = file.filter(|_| is_old) {
-                found.checkpoints.push((object.location, version));
-            }
+            match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
+                Some(LogFile::Checkpoint(version)) if is_old => found.checkpoints.insert(version),
+                Some(LogFile::Entry(version)) => found.entries.insert(version),
+                _ => false,
+            };
             continue;
         }
         let file = layout::relative_to_table(dir, &object.location).and_then(|relative| DataFile::parse(&relative));
@@ -107,6 +125,7 @@ pub(crate) async fn sweep(
     candidates: SweepCandidates,
     snapshot: &TableSnapshot,
     decided: DecidedFlushes<'_>,
+    log_retention: LogRetention,
 ) -> Result<SweepStats, Error> {
     let SweepCandidates { now_ms, grace, .. } = candidates;
     assert!(snapshot.dir() == &candidates.dir, "BUG: swept with another table's snapshot");
@@ -128,18 +147,49 @@ pub(crate) async fn sweep(
         }
         deleter.remove(&object.location).await?;
     }
-    if !candidates.checkpoints.is_empty() {
-        // Readers start at the checkpoint named in `_last_checkpoint`. Log entries are never deleted.
-        let current = checkpoint::last_version(bucket, &candidates.dir).await?;
-        let replaced = || candidates.checkpoints.iter().filter(|(_, version)| Some(*version) < current);
-        // Keep the newest superseded checkpoint: it may have just been replaced, with a reader about to open it.
-        let newest = replaced().map(|(_, version)| *version).max();
-        for (key, _) in replaced().filter(|(_, version)| Some(*version) < newest) {
-            deleter.remove(key).await?;
-        }
-    }
+    let entries = if log_retention == LogRetention::All { BTreeSet::new() } else { candidates.entries };
+    trim_log(&mut deleter, &candidates.dir, &candidates.checkpoints, &entries).await?;
     swept.removed = deleter.removed;
     Ok(swept)
+}
+
+/// Deletes the `checkpoints` and `entries` that precede the newest superseded one of `checkpoints`.
+async fn trim_log(
+    deleter: &mut ObjectDeleter<'_>,
+    dir: &TableDir,
+    checkpoints: &BTreeSet<u64>,
+    entries: &BTreeSet<u64>,
+) -> Result<(), Error> {
+    let (bucket, metrics) = (deleter.bucket, deleter.metrics);
+    if checkpoints.is_empty() {
+        return Ok(());
+    }
+    let Some(current) = checkpoint::last_version(bucket, dir).await? else { return Ok(()) };
+    let Some(&oldest_kept) = checkpoints.range(..current).next_back() else { return Ok(()) };
+    if checkpoints.range(..oldest_kept).chain(entries.range(..oldest_kept)).next().is_none() {
+        return Ok(());
+    }
+    for version in [oldest_kept, current] {
+        if !checkpoint::read(bucket, dir, version).await?.is_verified {
+            tracing::debug!(table = %dir, version, "log not trimmed: a checkpoint has no checksum");
+            return Ok(());
+        }
+    }
+    let expired: Vec<u64> = entries.range(..oldest_kept).copied().collect();
+    let count = expired.len();
+    let delete = |version| async move {
+        bucket.delete(&layout::log_entry(dir, version)).await?;
+        metrics.log_entries_removed.inc();
+        Ok::<_, Error>(())
+    };
+    stream::iter(expired.into_iter().map(Ok)).try_for_each_concurrent(MAX_CONCURRENT_DELETES, delete).await?;
+    if count > 0 {
+        tracing::info!(table = %dir, entries = count, first_version = oldest_kept, "trimmed the table's log");
+    }
+    for version in checkpoints.range(..oldest_kept) {
+        deleter.remove(&layout::checkpoint(dir, *version)).await?;
+    }
+    Ok(())
 }
 
 /// Deletes objects, tolerating some failures so that one object cannot block the rest.

@@ -29,6 +29,7 @@ pub struct Metrics {
     /// Log entries read to bring a table up to date.
     pub versions_read: Counter,
     pub orphans_removed: Counter,
+    pub log_entries_removed: Counter,
 }
 
 impl Metrics {
@@ -49,6 +50,7 @@ impl Metrics {
         add("catalog_versions_read", "Table versions read from the bucket", &m.versions_read);
         add("catalog_checkpoints_written", "Table checkpoints written", &m.checkpoints_written);
         add("gc_orphans_removed", "Files without a catalog entry that were removed", &m.orphans_removed);
+        add("gc_log_entries_removed", "Old entries removed from the logs of tables", &m.log_entries_removed);
         registry.register_with_unit(
             "bucket_fetched",
             "Bytes fetched from the bucket by range requests",

@@ -10,9 +10,6 @@ use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::TableDir;
 
-/// Maximum number of checkpoints to try, besides the hinted one, before replaying the whole log.
-const MAX_CHECKPOINT_ATTEMPTS: usize = 3;
-
 pub(super) struct ReplayBase {
     /// The snapshot that later log entries are applied to.
     pub(super) snapshot: TableSnapshot,
@@ -21,30 +18,36 @@ pub(super) struct ReplayBase {
 }
 
 impl ReplayBase {
-    /// Finds the newest usable checkpoint whose version satisfies `is_committed`. Defaults to the empty table.
-    pub(super) async fn find(
+    /// Loads the hinted checkpoint, or the empty table if there is no hint. Returns `None` if the hint or its
+    /// checkpoint is unusable, or if its version does not satisfy `is_committed`.
+    pub(super) async fn from_hint(
+        bucket: &Bucket,
+        dir: &TableDir,
+        is_committed: impl Fn(u64) -> bool + Send + Sync,
+    ) -> Result<Option<TableSnapshot>, Error> {
+        let mut base = Self::empty(dir);
+        let is_usable = match checkpoint::last_version(bucket, dir).await {
+            Ok(None) => true,
+            Ok(Some(version)) => is_committed(version) && base.try_checkpoint(bucket, dir, version).await?,
+            Err(e @ Error::Corrupt { .. }) => {
+                tracing::warn!(table = %dir, error = %e, "corrupt checkpoint hint, listing checkpoints instead");
+                false
+            }
+            Err(e) => return Err(e),
+        };
+        Ok(is_usable.then_some(base.snapshot))
+    }
+
+    /// Lists the log for the newest usable checkpoint whose version satisfies `is_committed`. Defaults to the empty
+    /// table.
+    pub(super) async fn from_listing(
         bucket: &Bucket,
         dir: &TableDir,
         is_committed: impl Fn(u64) -> bool + Send + Sync,
     ) -> Result<Self, Error> {
-        let mut base = Self { snapshot: TableSnapshot::empty(dir), fallback: None };
-        let hinted = match checkpoint::last_version(bucket, dir).await {
-            Ok(None) => return Ok(base),
-            Ok(hinted) => hinted.filter(|version| is_committed(*version)),
-            Err(e @ Error::Corrupt { .. }) => {
-                tracing::warn!(table = %dir, error = %e, "corrupt checkpoint hint, listing checkpoints instead");
-                None
-            }
-            Err(e) => return Err(e),
-        };
-        if let Some(version) = hinted
-            && base.try_checkpoint(bucket, dir, version).await?
-        {
-            return Ok(base);
-        }
+        let mut base = Self::empty(dir);
         let listed = foreign::versions(bucket, dir).await?.checkpoints;
-        let others = listed.into_iter().rev().filter(|version| is_committed(*version) && Some(*version) != hinted);
-        for version in others.take(MAX_CHECKPOINT_ATTEMPTS) {
+        for version in listed.into_iter().rev().filter(|version| is_committed(*version)) {
             if base.try_checkpoint(bucket, dir, version).await? {
                 break;
             }
@@ -52,8 +55,12 @@ impl ReplayBase {
         Ok(base)
     }
 
-    /// Loads the checkpoint of `version` and returns whether it became the base. Checkpoints are only an optimisation,
-    /// so a corrupt one is skipped.
+    fn empty(dir: &TableDir) -> Self {
+        Self { snapshot: TableSnapshot::empty(dir), fallback: None }
+    }
+
+    /// Loads the checkpoint of `version` and returns whether it became the base. A corrupt checkpoint is skipped,
+    /// because an older one and the entries after it give the same table.
     async fn try_checkpoint(&mut self, bucket: &Bucket, dir: &TableDir, version: u64) -> Result<bool, Error> {
         let Checkpoint { snapshot, is_ours, .. } = match checkpoint::read(bucket, dir, version).await {
             Ok(checkpoint) => checkpoint,

@@ -147,11 +147,18 @@ impl Tables {
         // Skip checkpoints of pending versions: another tool may have written an entry and a checkpoint with that
         // number.
         let is_copied = |version| version <= to && pending(version).is_none();
-        let base = ReplayBase::find(&self.bucket, dir, is_copied).await?;
+        if let Some(base) = ReplayBase::from_hint(&self.bucket, dir, is_copied).await? {
+            match self.advance(base, to, pending).await {
+                // The log has been trimmed, and the hint is missing or outdated.
+                Err(Error::NoVersion { .. }) => {}
+                outcome => return outcome,
+            }
+        }
+        let base = ReplayBase::from_listing(&self.bucket, dir, is_copied).await?;
         match (self.advance(base.snapshot, to, pending).await, base.fallback) {
-            (Err(Error::NoVersion { .. }), Some(spare)) => {
+            (Err(Error::NoVersion { .. }), Some(fallback)) => {
                 tracing::warn!(table = %dir, "entries of the table's log are missing, using another tool's checkpoint");
-                self.advance(spare, to, pending).await
+                self.advance(fallback, to, pending).await
             }
             (outcome, _) => outcome,
         }

@@ -49,12 +49,9 @@ impl SimBucket {
         Tables::new(Bucket::over(self.store.clone(), "memory://"), Metrics::default())
     }
 
-    /// Bytes of the data files in a table. Its Delta log is never trimmed, and is not counted.
+    /// Returns the total size in bytes of the objects in a directory.
     pub(super) async fn size(&self, dir: &Path) -> Result<u64, object_store::Error> {
-        let bytes = |object: object_store::ObjectMeta| {
-            if object.location.as_ref().contains("/_delta_log/") { 0 } else { object.size }
-        };
-        self.store.list(Some(dir)).map_ok(bytes).try_fold(0, async |all, size| Ok(all + size)).await
+        self.store.list(Some(dir)).map_ok(|object| object.size).try_fold(0, async |all, size| Ok(all + size)).await
     }
 
     pub(super) fn heal(&self) {

@@ -36,7 +36,7 @@ pub(super) fn is_enabled(seed: u64) -> bool {
     SeededRng::new(seed ^ 0xE0_9172).below(4) == 0
 }
 
-/// Bytes of the tenant's data files in the bucket.
+/// Returns the size of the tenant's table in bytes, metadata included.
 pub(super) async fn size(world: &World) -> u64 {
     let Some((tenant, _)) = limits(&Limits::default()) else { return 0 };
     let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, DirEncoding::At))).await;

@@ -192,21 +192,21 @@ pub async fn without_meta(seed: u64) -> SimOutcome {
     end(&world, clients).await
 }
 
-/// Returns a tenant's peak bucket usage in bytes on the third and fifth day, with a retention of two hours (`expires`)
-/// or unlimited. Requires a single-threaded runtime with paused time.
-pub async fn sizes_over_days(expires: bool) -> (SimOutcome, [u64; 2]) {
-    let seed = (1..).find(|seed| expiring::is_enabled(*seed) == expires && !world::has_compared_clocks(*seed));
+/// Returns the peak size in bytes of a table with two hours of retention, log included, on the fourth and on the
+/// seventh day. Requires a single-threaded runtime with paused time.
+pub async fn peak_table_sizes() -> (SimOutcome, [u64; 2]) {
+    let seed = (1..).find(|seed| expiring::is_enabled(*seed) && !world::has_compared_clocks(*seed));
     let world = healthy_cluster(seed.unwrap_or_default()).await;
     let client = tokio::spawn(expiring::run(world.clone()));
     let mut sizes = [0; 2];
     let began = world.now_ms();
     loop {
         tokio::time::sleep(Duration::from_millis(250)).await;
-        let day = (world.now_ms() - began) / 86_400_000;
-        match (day, expiring::size(&world).await) {
-            (5.., _) => return (end(&world, vec![client]).await, sizes),
-            (2, size) => sizes[0] = size.max(sizes[0]),
-            (4, size) => sizes[1] = size.max(sizes[1]),
+        let days = (world.now_ms() - began) / 86_400_000;
+        match (days, expiring::size(&world).await) {
+            (7.., _) => return (end(&world, vec![client]).await, sizes),
+            (3, size) => sizes[0] = size.max(sizes[0]),
+            (6, size) => sizes[1] = size.max(sizes[1]),
             _ => {}
         }
     }
