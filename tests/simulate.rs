@@ -214,7 +214,7 @@ fn assert_detected_in(seconds: u64, planted: &str, likely: u64, invariants: &[&s
 
 #[test]
 fn an_ack_before_the_sync_is_noticed() {
-    assert_detected("ack-before-sync", 18, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 21, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn late_samples_that_each_shard_judges_by_itself_are_noticed() {
 
 #[test]
 fn results_of_rules_that_are_written_before_they_are_decided_are_noticed() {
-    assert_detected("written-before-decided", 2, &["only_decided"]);
+    assert_detected("written-before-decided", 4, &["only_decided"]);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn a_decision_that_a_new_owner_does_not_write_again_is_noticed() {
 
 #[test]
 fn slots_scheduled_by_the_local_clock_are_noticed() {
-    assert_detected("slots-by-own-clock", 2, &["slots_have_come", "goes_on"]);
+    assert_detected("slots-by-own-clock", 14, &["slots_have_come", "goes_on"]);
 }
 
 #[test]

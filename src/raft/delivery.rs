@@ -6,35 +6,20 @@
 //!
 //! *Not here:* message encoding (`wire`), the server (`api::grpc`).
 
-use std::io::Write;
+use std::io;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
-use tokio::sync::mpsc;
 
 use super::error::RaftError;
 use super::host::Host;
 use super::machine::Snapshot;
-use super::transport::Raft;
+use super::transport::{OpenraftError, Raft, handle_request};
 use super::types::{GroupId, LogId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::proto::v1::RaftMessage;
-
-type OpenraftError = openraft::errors::RaftError<TypeConfig>;
-
-/// Passes a request to a replica in this process and returns its response.
-pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<RaftResponse, OpenraftError> {
-    Ok(match request {
-        RaftRequest::Append(rpc) => RaftResponse::Append(raft.append_entries(rpc).await?),
-        RaftRequest::Vote(rpc) => RaftResponse::Vote(raft.vote(rpc).await?),
-        RaftRequest::PreVote(rpc) => RaftResponse::Vote(raft.pre_vote(rpc).await?),
-        RaftRequest::Transfer(rpc) => {
-            let accepted = raft.handle_transfer_leader(rpc).await.map_err(OpenraftError::Fatal)?;
-            RaftResponse::Transfer(accepted.map_err(|e| e.to_string()))
-        }
-    })
-}
 
 impl Host {
     /// Handles a message for a replica on this node.
@@ -56,28 +41,12 @@ impl Host {
     pub async fn install(
         &self,
         head: RaftMessage,
-        mut chunks: mpsc::Receiver<Result<Bytes, String>>,
-    ) -> Result<RaftMessage, RaftError> {
-        let body = move |out: &mut dyn Write| {
-            while let Some(chunk) = chunks.blocking_recv() {
-                out.write_all(&chunk.map_err(std::io::Error::other)?)?;
-            }
-            Ok(())
-        };
-        self.install_body(head, body).await
-    }
-
-    /// Installs a snapshot whose content is written by `body`, which may block.
-    pub(crate) async fn install_body(
-        &self,
-        head: RaftMessage,
-        body: impl FnOnce(&mut dyn Write) -> std::io::Result<()> + Send + 'static,
+        chunks: BoxStream<'_, io::Result<Bytes>>,
     ) -> Result<RaftMessage, RaftError> {
         let group = GroupId(head.group);
         let raft = self.replica(group, head.to)?;
         let (vote, meta) = wire::snapshot_head(&head.body).ok_or_else(|| unreadable(group))?;
-        let (snapshots, covers) = (self.snapshots(group), meta.clone());
-        let received = self.snapshots(group).blocking(move || snapshots.receive(&covers, body)).await;
+        let received = self.snapshots(group).receive(&meta, chunks).await;
         let received =
             received.map_err(|e| RaftError::Unavailable { group, reason: format!("receive a snapshot: {e}") })?;
         let snapshot = Snapshot { meta, snapshot: received };

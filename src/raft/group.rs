@@ -30,9 +30,10 @@ use super::frame::MAX_PAYLOAD;
 use super::index::GroupLog;
 use super::log::LogContext;
 use super::machine;
-use super::transport::{Raft, RemoteTransport, Router};
+use super::transport::{Raft, Router};
 use super::types::{Command, GroupId, ReplicaId, TypeConfig};
 use crate::model::NodeId;
+use crate::peers::Peers;
 use crate::proto::v1::ReadIndexRequest;
 
 /// Retry interval and attempt limit of a proposal that waits for the leader's lease to be renewed.
@@ -214,7 +215,7 @@ impl Group {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
                 result => return result,
             };
-            let alone = self.inner.router.remote().is_none();
+            let alone = self.inner.router.peers().is_none();
             // Retrying on a stopped replica is futile; the caller may try another node.
             let stopped = self.check_running().is_err();
             if alone || stopped || self.inner.shared.clock.monotonic() >= deadline {
@@ -230,12 +231,12 @@ impl Group {
             Err(RaftError::NotLeader { group, leader }) => (group, leader),
             result => return result,
         };
-        let elsewhere = refused.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.remote());
-        let Some(((_, peer), transport)) = elsewhere else {
+        let elsewhere = refused.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.peers());
+        let Some(((_, peer), peers)) = elsewhere else {
             return Err(RaftError::NotLeader { group, leader: refused });
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
-        let response = self.remote_read_index(peer.node, transport);
+        let response = self.remote_read_index(peer.node, peers);
         let response = tokio::time::timeout(READ_TIMEOUT, response).await;
         let index = response.map_err(|_| unreachable(&"timed out"))??;
         self.applied_at_least(index).await?;
@@ -249,12 +250,8 @@ impl Group {
         applied.map(drop).map_err(|_| self.unavailable("the local replica did not catch up with its leader in time"))
     }
 
-    async fn remote_read_index(&self, node: NodeId, transport: &RemoteTransport) -> ReadIndexResult {
+    async fn remote_read_index(&self, node: NodeId, peers: &Peers) -> ReadIndexResult {
         let group = self.id();
-        let peers = match transport {
-            RemoteTransport::Peers(peers) => peers,
-            RemoteTransport::Simulated(simulated) => return simulated.read_index(node, group).await,
-        };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let mut client = peers.client(node).map_err(|e| unreachable(&e))?;
         let response = client

@@ -227,9 +227,9 @@ impl Host {
             }
             None => {}
         }
-        let machine = MachineAdapter::new(machine, log.clone(), inner.shared.clone(), snapshots, newest);
+        let machine = MachineAdapter::new(machine, log.clone(), inner.shared.clone(), snapshots.clone(), newest);
         let applied = machine.applied();
-        let links = LinkFactory { router: inner.router.clone(), log: log.clone() };
+        let links = LinkFactory { router: inner.router.clone(), log: log.clone(), snapshots };
         let store = LogStore { log: inner.log.clone(), group: log.clone() };
         let raft = Raft::new(log.replica, inner.config.clone(), links, store, machine).await;
         let raft = raft.map_err(|e| RaftError::fatal(format!("start group {id}: {e}")))?;

@@ -63,7 +63,7 @@ pub use replica_status::ReplicaStatuses;
 pub use salvage::{Damage, NewLog, ReplayStep, ReplaySummary, Salvage};
 pub use state_machine::{SnapshotWriter, StateMachine};
 pub use summary::{GroupSummary, read_log};
-pub use transport::{Router, SimulatedTransport};
+pub use transport::Router;
 pub use types::{GroupId, GroupKind, Peer, ReplicaId};
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) use wire::{Candidacy, leader_of, vote_of};

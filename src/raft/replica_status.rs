@@ -18,7 +18,6 @@ use openraft::raft::AppendEntriesRequest;
 use super::codec::{self, Input};
 use super::group::Group;
 use super::host::Host;
-use super::transport::RemoteTransport;
 use super::types::{GroupId, LogId, Vote};
 use crate::model::NodeId;
 
@@ -55,16 +54,16 @@ pub struct ReplicaStatuses(HashMap<GroupId, Vec<ReplicaStatus>>);
 impl Group {
     /// Whether this replica has applied every entry acknowledged before the statuses were requested. If not, use the
     /// more expensive [`Group::read_index_by`] to wait.
-    pub fn has_applied_all(&self, replica_statuses: &ReplicaStatuses) -> bool {
+    pub fn has_applied_all(&self, statuses: &ReplicaStatuses) -> bool {
         let has_applied = |(_, committed): (Vote, LogId)| self.inner.applied.index() >= Some(committed.index());
-        let has_all = replica_statuses.confirmed_leader(self.id()).is_some_and(has_applied);
+        let has_all = statuses.confirmed_leader(self.id()).is_some_and(has_applied);
         self.inner.shared.metrics.read_indexes.inc_by(u64::from(has_all));
         has_all
     }
 
     /// Like [`Group::read_index`], but waits for the entries acknowledged before the statuses were requested.
-    pub async fn read_index_by(&self, replica_statuses: &ReplicaStatuses) -> Result<u64, super::RaftError> {
-        let Some((vote, committed)) = replica_statuses.confirmed_leader(self.id()) else {
+    pub async fn read_index_by(&self, statuses: &ReplicaStatuses) -> Result<u64, super::RaftError> {
+        let Some((vote, committed)) = statuses.confirmed_leader(self.id()) else {
             return self.read_index().await;
         };
         self.inner.shared.metrics.read_indexes.inc();
@@ -125,89 +124,67 @@ impl Group {
 impl ReplicaStatuses {
     /// Collects statuses from this node and the other voters of `groups`, until every group has a confirmed leader.
     pub async fn fetch(groups: &[&Group]) -> Self {
-        let mut replica_statuses = Self::default();
-        let Some(first) = groups.first() else { return replica_statuses };
+        let mut statuses = Self::default();
+        let Some(first) = groups.first() else { return statuses };
         let ids: Vec<GroupId> = groups.iter().map(|group| group.id()).collect();
         let mut nodes = BTreeSet::new();
         groups.iter().for_each(|group| group.other_nodes(&mut nodes));
-        let remote = first.inner.router.remote().into_iter();
-        let mut requests: FuturesUnordered<_> =
-            remote.flat_map(|remote| nodes.iter().map(|node| remote.replica_statuses(*node, &ids))).collect();
-        groups
-            .iter()
-            .filter_map(|group| group.replica_status())
-            .for_each(|replica_status| replica_statuses.add(replica_status));
+        let wire_ids = || ids.iter().map(|group| group.0).collect();
+        let mut requests: FuturesUnordered<_> = match first.inner.router.peers() {
+            Some(peers) => nodes.iter().map(|node| peers.replica_statuses(*node, wire_ids(), STATUS_TIMEOUT)).collect(),
+            None => FuturesUnordered::new(),
+        };
+        groups.iter().filter_map(|group| group.replica_status()).for_each(|status| statuses.add(status));
         let confirmed = async {
-            while !ids.iter().all(|group| replica_statuses.confirmed_leader(*group).is_some()) {
+            while !ids.iter().all(|group| statuses.confirmed_leader(*group).is_some()) {
                 match requests.next().await {
-                    Some(Ok(reported)) => decode(&reported)
-                        .into_iter()
-                        .flatten()
-                        .for_each(|replica_status| replica_statuses.add(replica_status)),
-                    Some(Err(why)) => tracing::debug!(why, "replica status request failed"),
+                    Some(Ok(reported)) => {
+                        decode(&reported).into_iter().flatten().for_each(|status| statuses.add(status))
+                    }
+                    Some(Err(e)) => tracing::debug!(error = %e, "replica status request failed"),
                     None => return,
                 }
             }
         };
         // Groups still unconfirmed after the timeout fall back to their own read index.
         let _ = tokio::time::timeout(STATUS_TIMEOUT, confirmed).await;
-        replica_statuses
+        statuses
     }
 
-    fn add(&mut self, replica_status: ReplicaStatus) {
-        self.0.entry(replica_status.group).or_default().push(replica_status);
+    fn add(&mut self, status: ReplicaStatus) {
+        self.0.entry(status.group).or_default().push(status);
     }
 
     /// The vote and commit index of the group's leader, if a majority supports it.
     fn confirmed_leader(&self, group: GroupId) -> Option<(Vote, LogId)> {
         let reported = self.0.get(&group)?;
-        let proves = |replica_status: &&ReplicaStatus| {
+        let proves = |status: &&ReplicaStatus| {
             let supports = |replica: &u64| {
                 let mut own = reported.iter().filter(|other| other.replica == *replica);
-                own.any(|other| other.vote.leader_id == replica_status.vote.leader_id)
+                own.any(|other| other.vote.leader_id == status.vote.leader_id)
             };
             let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|v| supports(v)).count() * 2 > voters.len();
-            replica_status.leadership.as_ref().is_some_and(|lead| lead.voters.iter().all(majority))
+            status.leadership.as_ref().is_some_and(|lead| lead.voters.iter().all(majority))
         };
-        let leader = reported.iter().filter(proves).max_by_key(|replica_status| replica_status.vote.leader_id)?;
+        let leader = reported.iter().filter(proves).max_by_key(|status| status.vote.leader_id)?;
         leader.leadership.as_ref().map(|lead| (leader.vote, lead.committed))
-    }
-}
-
-impl RemoteTransport {
-    /// Requests the status of a node's replicas of `groups`.
-    fn replica_statuses(
-        &self,
-        node: NodeId,
-        groups: &[GroupId],
-    ) -> impl Future<Output = Result<Bytes, String>> + Send + use<> {
-        let (remote, groups) = (self.clone(), groups.to_vec());
-        async move {
-            match remote {
-                Self::Peers(peers) => {
-                    let groups = groups.into_iter().map(|group| group.0).collect();
-                    peers.replica_statuses(node, groups, STATUS_TIMEOUT).await.map_err(|e| e.to_string())
-                }
-                Self::Simulated(simulated) => simulated.replica_statuses(node, groups).await,
-            }
-        }
     }
 }
 
 impl Host {
     /// Encodes the status of the local replicas of `groups` for another node.
     pub fn replica_statuses(&self, groups: impl IntoIterator<Item = GroupId>) -> Bytes {
-        let replica_statuses = groups.into_iter().filter_map(|group| self.group(group)?.replica_status());
-        encode(&replica_statuses.collect::<Vec<_>>())
+        let statuses = groups.into_iter().filter_map(|group| self.group(group)?.replica_status());
+        encode(&statuses.collect::<Vec<_>>())
     }
 }
 
 /// Encodes statuses as specified in `format.md`.
-fn encode(replica_statuses: &[ReplicaStatus]) -> Bytes {
-    let mut out = Vec::with_capacity(5 + replica_statuses.len() * 2 * MIN_STATUS_BYTES);
+fn encode(statuses: &[ReplicaStatus]) -> Bytes {
+    let mut out = Vec::with_capacity(5 + statuses.len() * 2 * MIN_STATUS_BYTES);
     out.push(VERSION);
-    out.extend_from_slice(&(replica_statuses.len() as u32).to_le_bytes());
-    for ReplicaStatus { group, replica, vote, leadership } in replica_statuses {
+    out.extend_from_slice(&(statuses.len() as u32).to_le_bytes());
+    for ReplicaStatus { group, replica, vote, leadership } in statuses {
         out.extend_from_slice(&group.0.to_le_bytes());
         out.extend_from_slice(&replica.to_le_bytes());
         codec::put_vote(&mut out, vote);
@@ -224,17 +201,17 @@ fn decode(bytes: &[u8]) -> Option<Vec<ReplicaStatus>> {
     if input.u8()? != VERSION {
         return None;
     }
-    let mut replica_statuses = Vec::new();
+    let mut statuses = Vec::new();
     for _ in 0..input.count(MIN_STATUS_BYTES)? {
         let (group, replica, vote) = (GroupId(input.u64()?), input.u64()?, input.vote()?);
         let lead = match input.option(Input::log_id)? {
             Some(committed) => Some(LeaderStatus { committed, voters: codec::voters(&mut input)? }),
             None => None,
         };
-        replica_statuses.push(ReplicaStatus { group, replica, vote, leadership: lead });
+        statuses.push(ReplicaStatus { group, replica, vote, leadership: lead });
     }
     input.end()?;
-    Some(replica_statuses)
+    Some(statuses)
 }
 
 #[cfg(test)]
@@ -261,9 +238,9 @@ mod tests {
         ReplicaStatus { leadership: Some(leadership), ..follows(replica, term, replica) }
     }
 
-    fn confirmed_leader(replica_statuses: &[ReplicaStatus]) -> Option<u64> {
+    fn confirmed_leader(statuses: &[ReplicaStatus]) -> Option<u64> {
         let mut all = ReplicaStatuses::default();
-        replica_statuses.iter().for_each(|replica_status| all.add(replica_status.clone()));
+        statuses.iter().for_each(|status| all.add(status.clone()));
         all.confirmed_leader(GroupId(1)).map(|(_, committed)| committed.index())
     }
 
@@ -302,15 +279,15 @@ mod tests {
 
     #[test]
     fn reads_statuses_of_the_previous_release() {
-        let replica_statuses = vec![leads(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follows(2, 4, 1)];
-        assert_eq!(decode(&golden("standings_1.bin", &encode(&replica_statuses))), Some(replica_statuses));
+        let statuses = vec![leads(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follows(2, 4, 1)];
+        assert_eq!(decode(&golden("standings_1.bin", &encode(&statuses))), Some(statuses));
     }
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(replica_statuses in prop::collection::vec(replica_status(), 0..6), cut: prop::sample::Index) {
-            let bytes = encode(&replica_statuses);
-            prop_assert_eq!(decode(&bytes), Some(replica_statuses));
+        fn reads_back_what_it_wrote(statuses in prop::collection::vec(replica_status(), 0..6), cut: prop::sample::Index) {
+            let bytes = encode(&statuses);
+            prop_assert_eq!(decode(&bytes), Some(statuses));
             prop_assert_eq!(decode(&bytes[..cut.index(bytes.len())]), None);
         }
 

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::codec::{self, Input};
@@ -105,17 +107,24 @@ impl Snapshots {
 
     /// Writes a received snapshot to a unique file, because the sender may retry while the replica is still reading the
     /// first copy. The file is deleted with its last handle unless it is [adopted](Snapshots::adopt).
-    pub(crate) fn receive(
+    pub(crate) async fn receive(
         &self,
         meta: &SnapshotMeta,
-        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+        mut chunks: impl Stream<Item = io::Result<Bytes>> + Unpin,
     ) -> io::Result<SnapshotFile> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{}received-{number}{TEMP}", self.prefix()));
-        let temp = Arc::new(TempFileGuard { disk: self.disk.clone(), path, is_kept: AtomicBool::new(false) });
-        let snapshot = self.write(&temp.path, meta, false, write)?;
-        Ok(SnapshotFile { temporary: Some(temp), ..snapshot })
+        let temp = TempFileGuard { disk: self.disk.clone(), path, is_kept: AtomicBool::new(false) };
+        let (snapshots, meta) = (self.clone(), meta.clone());
+        // The guard travels with the writer, so the file is deleted even if this future is dropped during its creation.
+        let create = move || snapshots.create(&temp.path, meta, false).map(|writer| (writer, temp));
+        let (mut writer, temp) = self.blocking(create).await?;
+        while let Some(chunk) = chunks.try_next().await? {
+            writer = self.blocking(move || writer.write_all(&chunk).map(|()| writer)).await?;
+        }
+        let snapshot = self.blocking(move || writer.finish()).await?;
+        Ok(SnapshotFile { temporary: Some(Arc::new(temp)), ..snapshot })
     }
 
     /// Makes a received snapshot the group's current one, unless a newer one exists. Blocks.
@@ -143,7 +152,9 @@ impl Snapshots {
         write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<SnapshotFile> {
         let temp = self.dir.join(format!("{}{TEMP}", self.name_of(meta)));
-        let file = self.write(&temp, meta, true, write)?;
+        let mut writer = self.create(&temp, meta.clone(), true)?;
+        write(&mut writer)?;
+        let file = writer.finish()?;
         self.name(&temp, meta)?;
         Ok(file)
     }
@@ -181,14 +192,8 @@ impl Snapshots {
         }
     }
 
-    /// Writes a snapshot to `path` and syncs it. If `waits` is set, waits for space on a full disk.
-    fn write(
-        &self,
-        path: &Path,
-        meta: &SnapshotMeta,
-        waits: bool,
-        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<SnapshotFile> {
+    /// Creates a snapshot file and writes its header. If `waits` is set, all writes wait for space on a full disk.
+    fn create(&self, path: &Path, meta: SnapshotMeta, waits: bool) -> io::Result<BodyWriter> {
         let mut encoded_meta = Vec::new();
         codec::put_snapshot_meta(&mut encoded_meta, meta.last_log_id.as_ref(), &meta.last_membership);
         let mut head = MAGIC.to_vec();
@@ -198,24 +203,9 @@ impl Snapshots {
         head.extend_from_slice(&encoded_meta);
 
         let file = self.retry_if_full(waits, || self.disk.create(path))?;
-        let write_at = |at, bytes: &[u8]| self.retry_if_full(waits, || file.write_at(at, bytes));
-        write_at(0, &head)?;
-        let body_at = head.len() as u64;
-        let mut body = BodyWriter {
-            write_at: &write_at,
-            at: body_at,
-            buf: Vec::with_capacity(CHUNK),
-            crc: crc32fast::Hasher::new(),
-        };
-        write(&mut body)?;
-        body.flush()?;
-        let (body_bytes, body_crc) = (body.at - body_at, body.crc.clone().finalize());
-        let mut tail = body_bytes.to_le_bytes().to_vec();
-        tail.extend_from_slice(&body_crc.to_le_bytes());
-        tail.resize(TRAILER_BYTES, 0);
-        write_at(body_at + body_bytes, &tail)?;
-        file.sync()?;
-        Ok(SnapshotFile { file, meta: meta.clone(), body_at, body_bytes, body_crc, temporary: None })
+        self.retry_if_full(waits, || file.write_at(0, &head))?;
+        let (body_at, buf, crc) = (head.len() as u64, Vec::with_capacity(CHUNK), crc32fast::Hasher::new());
+        Ok(BodyWriter { snapshots: self.clone(), waits, file, meta, body_at, at: body_at, buf, crc })
     }
 }
 
@@ -258,14 +248,39 @@ impl Drop for TempFileGuard {
 }
 
 /// Streams a body into its file.
-struct BodyWriter<'a> {
-    write_at: &'a dyn Fn(u64, &[u8]) -> io::Result<()>,
+struct BodyWriter {
+    snapshots: Snapshots,
+    /// Whether writes wait for space on a full disk.
+    waits: bool,
+    file: Arc<dyn DiskFile>,
+    meta: SnapshotMeta,
+    body_at: u64,
+    /// The file offset of `buf`.
     at: u64,
     buf: Vec<u8>,
     crc: crc32fast::Hasher,
 }
 
-impl Write for BodyWriter<'_> {
+impl BodyWriter {
+    /// Writes the trailer and syncs the file.
+    fn finish(mut self) -> io::Result<SnapshotFile> {
+        self.flush()?;
+        let (body_bytes, body_crc) = (self.at - self.body_at, self.crc.clone().finalize());
+        let mut tail = body_bytes.to_le_bytes().to_vec();
+        tail.extend_from_slice(&body_crc.to_le_bytes());
+        tail.resize(TRAILER_BYTES, 0);
+        self.append(&tail)?;
+        self.file.sync()?;
+        let Self { file, meta, body_at, .. } = self;
+        Ok(SnapshotFile { file, meta, body_at, body_bytes, body_crc, temporary: None })
+    }
+
+    fn append(&self, bytes: &[u8]) -> io::Result<()> {
+        self.snapshots.retry_if_full(self.waits, || self.file.write_at(self.at, bytes))
+    }
+}
+
+impl Write for BodyWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let n = bytes.len().min(CHUNK - self.buf.len());
         self.buf.extend_from_slice(&bytes[..n]);
@@ -277,7 +292,7 @@ impl Write for BodyWriter<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.crc.update(&self.buf);
-        (self.write_at)(self.at, &self.buf)?;
+        self.append(&self.buf)?;
         self.at += self.buf.len() as u64;
         self.buf.clear();
         Ok(())
@@ -369,6 +384,8 @@ impl Read for SnapshotReader {
 
 #[cfg(test)]
 mod tests {
+    use futures::StreamExt;
+
     use super::*;
     use crate::env::{SimDisk, SystemClock, SystemDisk};
     use crate::raft::codec::log_id;
@@ -389,24 +406,29 @@ mod tests {
         text
     }
 
-    #[test]
-    fn resent_snapshot_does_not_overwrite_the_first() {
+    fn chunks(texts: &[&'static str]) -> impl Stream<Item = io::Result<Bytes>> + Unpin {
+        futures::stream::iter(texts.iter().map(|text| Ok(Bytes::from(*text))))
+    }
+
+    #[tokio::test]
+    async fn resent_snapshot_does_not_overwrite_the_first() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = snapshots(Arc::new(SystemDisk), dir.path().into());
-        let first = snapshots.receive(&meta(5), |out| out.write_all(b"the first")).unwrap();
-        let again = snapshots.receive(&meta(5), |out| out.write_all(b"again")).unwrap();
+        let first = snapshots.receive(&meta(5), chunks(&["the ", "first"])).await.unwrap();
+        let again = snapshots.receive(&meta(5), chunks(&["again"])).await.unwrap();
         assert_eq!((body(&first), body(&again)), ("the first".to_owned(), "again".to_owned()));
         drop((first, again));
-        snapshots.receive(&meta(6), |_| Err(io::ErrorKind::UnexpectedEof.into())).err().unwrap();
+        let truncated = chunks(&["part"]).chain(futures::stream::iter([Err(io::ErrorKind::UnexpectedEof.into())]));
+        snapshots.receive(&meta(6), truncated).await.err().unwrap();
         assert_eq!(SystemDisk.list(dir.path()).unwrap(), [""; 0], "nothing stays behind");
     }
 
-    #[test]
-    fn received_snapshot_is_adopted_without_a_copy() {
+    #[tokio::test]
+    async fn received_snapshot_is_adopted_without_a_copy() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = snapshots(Arc::new(SystemDisk), dir.path().into());
         snapshots.save(&meta(3), |out| out.write_all(b"before")).unwrap();
-        let received = snapshots.receive(&meta(5), |out| out.write_all(b"sent")).unwrap();
+        let received = snapshots.receive(&meta(5), chunks(&["sent"])).await.unwrap();
         let adopted = snapshots.adopt(received).unwrap();
         assert_eq!(SystemDisk.list(dir.path()).unwrap().len(), 1, "the older snapshot is deleted");
         assert_eq!((body(&adopted), body(&snapshots.newest().unwrap().unwrap())), ("sent".into(), "sent".into()));

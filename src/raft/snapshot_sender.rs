@@ -5,102 +5,71 @@
 //!
 //! *Not here:* receiving (`delivery`).
 
-use std::io::Read;
-use std::sync::Arc;
+use std::io::{self, Read};
 
 use bytes::Bytes;
-use openraft::errors::Unreachable;
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
 
-use super::machine::Snapshot;
-use super::transport::{Link, RemoteTransport};
-use super::types::{TypeConfig, Vote};
-use super::wire::{self, RaftResponse};
-use crate::model::NodeId;
-use crate::peers::Peers;
+use super::snapshot::{SnapshotReader, Snapshots};
+use super::throttle::ByteThrottle;
+use super::types::TypeConfig;
+use super::wire::RaftResponse;
+use crate::peers::Client;
 use crate::proto::v1::{RaftMessage, SnapshotPiece};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const READ_AHEAD_CHUNKS: usize = 4;
 
-/// Sends a snapshot and returns the receiver's response.
-pub(crate) async fn send_snapshot(
-    link: &Link,
-    node: NodeId,
-    transport: &RemoteTransport,
-    vote: Vote,
-    snapshot: Snapshot,
-) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
-    let body = wire::put_snapshot_head(&vote, &snapshot.meta);
-    let head = RaftMessage { group: link.group.0, to: link.to, body, uncompressed_bytes: 0 };
-    let reply = match transport {
-        RemoteTransport::Peers(peers) => stream(link, node, peers, head, snapshot).await?,
-        RemoteTransport::Simulated(simulated) => {
-            let mut body = Vec::new();
-            let read = snapshot.snapshot.reader().read_to_end(&mut body);
-            read.map_err(|e| replace_unreadable(link, &e))?;
-            simulated.snapshot(node, head, body.into()).await.map_err(|reason| link.unreachable(&reason))?
+pub(crate) enum SendError {
+    /// The local snapshot file cannot be read.
+    Unreadable(io::Error),
+    /// The receiver is unreachable or rejected the snapshot.
+    Transfer(String),
+}
+
+/// One transfer of a snapshot.
+pub(crate) struct SnapshotSender<'a> {
+    /// Runs the reads of `body`.
+    pub(crate) snapshots: &'a Snapshots,
+    pub(crate) throttle: &'a ByteThrottle,
+    /// Identifies the receiving replica and the covered log.
+    pub(crate) head: RaftMessage,
+    pub(crate) body: SnapshotReader,
+}
+
+impl SnapshotSender<'_> {
+    /// Sends the snapshot and returns the receiver's response.
+    pub(crate) async fn send(self, mut client: Client) -> Result<SnapshotResponse<TypeConfig>, SendError> {
+        let (sender, mut receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
+        let pieces = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let (read, reply) = tokio::join!(self.read_into(sender), client.install_snapshot(pieces));
+        read.map_err(SendError::Unreadable)?;
+        let reply = reply.map_err(|status| SendError::Transfer(status.message().to_owned()))?;
+        match RaftResponse::decode(&reply.get_ref().body) {
+            Some(RaftResponse::Snapshot(reply)) => Ok(reply),
+            _ => Err(SendError::Transfer("cannot decode its response".to_owned())),
         }
-    };
-    match RaftResponse::decode(&reply.body) {
-        Some(RaftResponse::Snapshot(reply)) => Ok(reply),
-        _ => Err(link.unreachable("cannot decode its response")),
+    }
+
+    /// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a
+    /// stream without it is truncated.
+    async fn read_into(self, pieces: mpsc::Sender<SnapshotPiece>) -> io::Result<()> {
+        let Self { snapshots, throttle, head, mut body } = self;
+        let (mut piece, mut is_last) = (SnapshotPiece { head: Some(head), data: Bytes::new() }, false);
+        while pieces.send(piece).await.is_ok() && !is_last {
+            let data;
+            (data, body) = snapshots.blocking(move || read_chunk(body)).await?;
+            throttle.acquire(data.len()).await;
+            is_last = data.is_empty();
+            piece = SnapshotPiece { head: None, data };
+        }
+        Ok(())
     }
 }
 
-async fn stream(
-    link: &Link,
-    node: NodeId,
-    peers: &Peers,
-    head: RaftMessage,
-    snapshot: Snapshot,
-) -> Result<RaftMessage, Unreachable<TypeConfig>> {
-    let mut client = peers.client(node).map_err(|e| link.unreachable(&e.to_string()))?;
-    let (sender, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
-    let reading = tokio::task::spawn_blocking(move || read_chunks(head, &snapshot, &sender));
-    let router = Arc::clone(&link.router);
-    let chunks = futures::stream::unfold((receiver, router), async |(mut receiver, router)| {
-        let chunk = receiver.recv().await?;
-        router.throttle.acquire(chunk.data.len()).await;
-        Some((chunk, (receiver, router)))
-    });
-    let reply = client.install_snapshot(chunks).await.map_err(|status| link.unreachable(status.message()));
-    match reading.await {
-        Ok(Err(e)) => Err(replace_unreadable(link, &e)),
-        Err(e) => Err(link.unreachable(&format!("read the snapshot: {e}"))),
-        Ok(Ok(())) => Ok(reply?.into_inner()),
-    }
-}
-
-/// Triggers a new snapshot to replace an unreadable one, which would otherwise be retried for ever.
-fn replace_unreadable(link: &Link, e: &std::io::Error) -> Unreachable<TypeConfig> {
-    tracing::error!(group = %link.group, error = %e, "cannot read the local snapshot, creating a new one");
-    link.renew_snapshot();
-    link.unreachable(&format!("read the snapshot: {e}"))
-}
-
-/// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a stream
-/// without it is truncated.
-fn read_chunks(head: RaftMessage, snapshot: &Snapshot, chunks: &mpsc::Sender<SnapshotPiece>) -> std::io::Result<()> {
-    let send = |chunk| chunks.blocking_send(chunk).is_ok();
-    if !send(SnapshotPiece { head: Some(head), data: Bytes::new() }) {
-        return Ok(());
-    }
-    let mut body = snapshot.snapshot.reader();
-    loop {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let mut len = 0;
-        while len < CHUNK_BYTES {
-            match body.read(&mut chunk[len..])? {
-                0 => break,
-                n => len += n,
-            }
-        }
-        chunk.truncate(len);
-        let last = len == 0;
-        if !send(SnapshotPiece { head: None, data: chunk.into() }) || last {
-            return Ok(());
-        }
-    }
+fn read_chunk(mut body: SnapshotReader) -> io::Result<(Bytes, SnapshotReader)> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    body.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    Ok((chunk.into(), body))
 }

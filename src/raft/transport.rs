@@ -24,20 +24,20 @@ use openraft::{OptionalSend, RaftNetworkFactory};
 use parking_lot::Mutex;
 
 use super::commits::CommitCoalescer;
-use super::delivery::handle_request;
-use super::error::RaftError;
 use super::index::GroupLog;
 use super::machine::{MachineAdapter, Snapshot};
-use super::snapshot::SnapshotFile;
-use super::snapshot_sender::send_snapshot;
+use super::snapshot::{SnapshotFile, Snapshots};
+use super::snapshot_sender::{SendError, SnapshotSender};
 use super::throttle::ByteThrottle;
 use super::types::{GroupId, Peer, ReplicaId, TypeConfig, Vote};
-use super::wire::{RaftRequest, RaftResponse};
+use super::wire::{self, RaftRequest, RaftResponse};
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::RaftMessage;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
+
+pub(crate) type OpenraftError = openraft::errors::RaftError<TypeConfig>;
 
 /// The result of one append request.
 type AppendRpcResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
@@ -48,32 +48,13 @@ const SLOW_LINK_BYTES_PER_MS: usize = 1 << 10;
 /// Delay before retrying an unreachable replica.
 const BACKOFF: Duration = Duration::from_millis(200);
 
-/// A replacement for gRPC in simulations. Implementations deliver to the target node's [`Host`](super::Host), as the
-/// server does. The future of a lost message never resolves.
-pub trait SimulatedTransport: Send + Sync + 'static {
-    /// Sends a message to a replica and returns its response.
-    fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>>;
-    /// Sends a snapshot to a replica.
-    fn snapshot(&self, to: NodeId, head: RaftMessage, body: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>>;
-    /// Requests replica statuses, served by [`Host::replica_statuses`](super::Host::replica_statuses).
-    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>>;
-    /// Requests a read index from a leader.
-    fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>>;
-}
-
-/// How other nodes are reached.
-#[derive(Clone)]
-pub(crate) enum RemoteTransport {
-    Peers(Peers),
-    Simulated(Arc<dyn SimulatedTransport>),
-}
-
 /// Routes messages between replicas. Tests can use it to partition replicas in this process.
 #[derive(Default)]
 pub struct Router {
-    remote: Option<RemoteTransport>,
+    /// Connections to other nodes; `None` if all replicas are in this process.
+    peers: Option<Peers>,
     /// Throttles outgoing snapshots.
-    pub(crate) throttle: ByteThrottle,
+    throttle: ByteThrottle,
     state: Mutex<Routes>,
 }
 
@@ -85,13 +66,13 @@ struct Routes {
 
 enum ReplicaLocation {
     Local(Raft),
-    Remote(NodeId, RemoteTransport),
+    Remote(Peers),
 }
 
 impl Router {
     /// A router that reaches the replicas of other nodes through `peers`.
     pub fn over(peers: Peers) -> Self {
-        Self { remote: Some(RemoteTransport::Peers(peers)), ..Self::default() }
+        Self { peers: Some(peers), ..Self::default() }
     }
 
     /// Limits the bandwidth of outgoing snapshots; 0 means unlimited.
@@ -99,14 +80,8 @@ impl Router {
         Self { throttle: ByteThrottle::new(snapshot_bytes_per_second), ..self }
     }
 
-    /// A router that reaches the replicas of other nodes through `transport`.
-    pub fn through(transport: Arc<dyn SimulatedTransport>) -> Self {
-        Self { remote: Some(RemoteTransport::Simulated(transport)), ..Self::default() }
-    }
-
-    /// The transport to other nodes, if there is one.
-    pub(crate) fn remote(&self) -> Option<&RemoteTransport> {
-        self.remote.as_ref()
+    pub(crate) fn peers(&self) -> Option<&Peers> {
+        self.peers.as_ref()
     }
 
     pub(crate) fn register(&self, group: GroupId, replica: u64, raft: Raft) {
@@ -146,18 +121,11 @@ impl Router {
         if let Some(raft) = state.replicas.get(&(link.group, link.to)) {
             return Ok(ReplicaLocation::Local(raft.clone()));
         }
-        match &self.remote {
-            Some(remote) if remote.may_have(link.node) => Ok(ReplicaLocation::Remote(link.node, remote.clone())),
+        match &self.peers {
+            Some(peers) if peers.me().is_none_or(|me| me.node != link.node) => {
+                Ok(ReplicaLocation::Remote(peers.clone()))
+            }
             _ => Err(link.unreachable("it is not started")),
-        }
-    }
-}
-
-impl RemoteTransport {
-    fn may_have(&self, node: NodeId) -> bool {
-        match self {
-            Self::Peers(peers) => peers.me().is_none_or(|me| me.node != node),
-            Self::Simulated(_) => true,
         }
     }
 }
@@ -166,29 +134,27 @@ impl RemoteTransport {
 pub(crate) struct LinkFactory {
     pub(crate) router: Arc<Router>,
     pub(crate) log: Arc<GroupLog>,
+    pub(crate) snapshots: Snapshots,
 }
 
 /// A one-way link between two replicas.
 pub(crate) struct Link {
-    pub(crate) router: Arc<Router>,
-    pub(crate) group: GroupId,
+    router: Arc<Router>,
+    group: GroupId,
     log: Arc<GroupLog>,
+    snapshots: Snapshots,
     from: u64,
-    pub(crate) to: u64,
+    to: u64,
     node: NodeId,
 }
 
 impl Link {
-    pub(crate) fn unreachable(&self, reason: &str) -> Unreachable<TypeConfig> {
+    fn unreachable(&self, reason: &str) -> Unreachable<TypeConfig> {
         Unreachable::from_string(format!("replica {} of group {}: {reason}", ReplicaId(self.to), self.group))
     }
 
-    /// Triggers a new snapshot on the sending replica.
-    pub(crate) fn renew_snapshot(&self) {
-        if let Some(raft) = self.router.replica(self.group, self.from) {
-            // Errors are ignored: a stopped replica sends no snapshots.
-            tokio::spawn(async move { drop(raft.trigger().snapshot().await) });
-        }
+    fn message(&self, body: Bytes) -> RaftMessage {
+        RaftMessage { group: self.group.0, to: self.to, body, uncompressed_bytes: 0 }
     }
 
     /// Sends a request. The response is discarded if the link was cut meanwhile.
@@ -197,10 +163,10 @@ impl Link {
             ReplicaLocation::Local(raft) => tokio::time::timeout(option.hard_ttl(), handle_request(&raft, request))
                 .await
                 .map(|reply| reply.map_err(|e| self.unreachable(&e.to_string()))),
-            ReplicaLocation::Remote(node, remote) => {
+            ReplicaLocation::Remote(peers) => {
                 let body = request.encode();
-                let request_timeout = request_timeout(option.hard_ttl(), body.len());
-                tokio::time::timeout(request_timeout, self.send(node, &remote, body, request_timeout)).await
+                let timeout = request_timeout(option.hard_ttl(), body.len());
+                tokio::time::timeout(timeout, self.send(&peers, body, timeout)).await
             }
         };
         // A response that arrives after the timeout is discarded.
@@ -213,21 +179,40 @@ impl Link {
 
     async fn send(
         &self,
-        node: NodeId,
-        remote: &RemoteTransport,
+        peers: &Peers,
         body: Bytes,
-        request_timeout: Duration,
+        timeout: Duration,
     ) -> Result<RaftResponse, Unreachable<TypeConfig>> {
-        let message = RaftMessage { group: self.group.0, to: self.to, body, uncompressed_bytes: 0 };
-        let reply = match remote {
-            RemoteTransport::Peers(peers) => {
-                peers.raft(node, message, request_timeout).await.map_err(|e| self.unreachable(&e.to_string()))?
-            }
-            RemoteTransport::Simulated(transport) => {
-                transport.message(node, message).await.map_err(|reason| self.unreachable(&reason))?
-            }
-        };
+        let reply = peers.raft(self.node, self.message(body), timeout).await;
+        let reply = reply.map_err(|e| self.unreachable(&e.to_string()))?;
         RaftResponse::decode(&reply.body).ok_or_else(|| self.unreachable("cannot decode its response"))
+    }
+
+    async fn send_snapshot(
+        &self,
+        peers: &Peers,
+        vote: Vote,
+        snapshot: Snapshot,
+    ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
+        let client = peers.client(self.node).map_err(|e| self.unreachable(&e.to_string()))?;
+        let (head, body) = (self.message(wire::put_snapshot_head(&vote, &snapshot.meta)), snapshot.snapshot.reader());
+        let sender = SnapshotSender { snapshots: &self.snapshots, throttle: &self.router.throttle, head, body };
+        sender.send(client).await.map_err(|e| match e {
+            SendError::Transfer(reason) => self.unreachable(&reason),
+            SendError::Unreadable(e) => {
+                tracing::error!(group = %self.group, error = %e, "cannot read the local snapshot, creating a new one");
+                self.replace_snapshot();
+                self.unreachable(&format!("read the snapshot: {e}"))
+            }
+        })
+    }
+
+    /// Triggers a new snapshot on the sending replica. An unreadable one would otherwise be retried for ever.
+    fn replace_snapshot(&self) {
+        if let Some(raft) = self.router.replica(self.group, self.from) {
+            // Errors are ignored: a stopped replica sends no snapshots.
+            tokio::spawn(async move { drop(raft.trigger().snapshot().await) });
+        }
     }
 
     fn unexpected_response(&self) -> Unreachable<TypeConfig> {
@@ -246,6 +231,19 @@ impl Link {
     }
 }
 
+/// Passes a request to a replica in this process and returns its response.
+pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<RaftResponse, OpenraftError> {
+    Ok(match request {
+        RaftRequest::Append(rpc) => RaftResponse::Append(raft.append_entries(rpc).await?),
+        RaftRequest::Vote(rpc) => RaftResponse::Vote(raft.vote(rpc).await?),
+        RaftRequest::PreVote(rpc) => RaftResponse::Vote(raft.pre_vote(rpc).await?),
+        RaftRequest::Transfer(rpc) => {
+            let accepted = raft.handle_transfer_leader(rpc).await.map_err(OpenraftError::Fatal)?;
+            RaftResponse::Transfer(accepted.map_err(|e| e.to_string()))
+        }
+    })
+}
+
 /// Scales the timeout with the message size. With a fixed timeout, a large entry on a slow link would be resent for
 /// ever and never acknowledged.
 fn request_timeout(empty: Duration, bytes: usize) -> Duration {
@@ -256,8 +254,8 @@ impl RaftNetworkFactory<TypeConfig> for LinkFactory {
     type Network = Link;
 
     async fn new_client(&mut self, target: u64, peer: &Peer) -> Link {
-        let (router, log) = (self.router.clone(), self.log.clone());
-        Link { router, group: log.id, from: log.replica, log, to: target, node: peer.node }
+        let (router, log, snapshots) = (self.router.clone(), self.log.clone(), self.snapshots.clone());
+        Link { router, group: log.id, from: log.replica, log, snapshots, to: target, node: peer.node }
     }
 }
 
@@ -319,7 +317,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                 ReplicaLocation::Local(raft) => {
                     raft.install_full_snapshot(vote, snapshot).await.map_err(|e| self.unreachable(&e.to_string()))
                 }
-                ReplicaLocation::Remote(node, remote) => send_snapshot(self, node, &remote, vote, snapshot).await,
+                ReplicaLocation::Remote(peers) => self.send_snapshot(&peers, vote, snapshot).await,
             }
         };
         tokio::select! {

@@ -12,6 +12,7 @@
 
 #[cfg(test)]
 pub(crate) mod golden;
+pub(crate) mod grpc;
 pub mod reference;
 pub mod script;
 pub mod sim;

@@ -5,9 +5,9 @@
 //!
 //! *Not here:* processing the messages (`raft`).
 
-use bytes::Bytes;
+use std::io;
+
 use futures::StreamExt;
-use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use crate::alerting;
@@ -19,32 +19,18 @@ use crate::proto::v1::{
 };
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
-/// Snapshot pieces buffered ahead of the writer.
-const SNAPSHOT_BUFFER_PIECES: usize = 4;
-
 /// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
 pub(super) async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
     let first = pieces.message().await?;
     let Some(head) = first.and_then(|piece| piece.head) else {
         return Err(Status::invalid_argument("the first piece of a snapshot must carry its header"));
     };
-    let (sender, receiver) = mpsc::channel::<Result<Bytes, String>>(SNAPSHOT_BUFFER_PIECES);
-    let receiving = async move {
-        loop {
-            let piece = match pieces.next().await {
-                Some(Ok(piece)) if piece.data.is_empty() => return,
-                Some(Ok(piece)) => Ok(piece.data),
-                Some(Err(status)) => Err(status.message().to_owned()),
-                None => Err("the stream ended early".to_owned()),
-            };
-            let ends = piece.is_err();
-            if sender.send(piece).await.is_err() || ends {
-                return;
-            }
-        }
-    };
-    let ((), installed) = tokio::join!(receiving, host.install(head, receiver));
-    installed.map_err(|e| status(&e))
+    let chunks = futures::stream::try_unfold(pieces, async |mut pieces| match pieces.message().await {
+        Ok(Some(piece)) => Ok((!piece.data.is_empty()).then_some((piece.data, pieces))),
+        Ok(None) => Err(io::Error::other("the stream ended early")),
+        Err(status) => Err(io::Error::other(status.message().to_owned())),
+    });
+    host.install(head, chunks.boxed()).await.map_err(|e| status(&e))
 }
 
 /// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.

@@ -5,10 +5,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all};
+use futures::future::join_all;
+use http_body_util::BodyExt;
+use tonic::body::Body;
+use tonic::codegen::{StdError, http};
 
 use super::*;
-use crate::proto::v1::RaftMessage;
+use crate::peers::Peers;
+use crate::proto::v1::{Answer, Question, answer, question};
+use crate::testkit::grpc;
 
 /// The running nodes, and a count of replica status requests.
 #[derive(Default)]
@@ -19,37 +24,30 @@ struct TestNetwork {
     status_requests: AtomicU64,
 }
 
-struct TestTransport(Arc<TestNetwork>);
-
 impl TestNetwork {
-    fn host(&self, node: NodeId) -> Result<Host, String> {
-        self.up.lock().get(&node).cloned().ok_or_else(|| "it is down".to_owned())
-    }
-}
-
-impl SimulatedTransport for TestTransport {
-    fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>> {
-        let host = self.0.host(to);
-        let delay = self.0.slow.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
-        async move {
-            tokio::time::sleep(delay.unwrap_or_default()).await;
-            host?.deliver(message).await.map_err(|e| e.to_string())
-        }
-        .boxed()
-    }
-
-    fn snapshot(&self, _: NodeId, _: RaftMessage, _: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>> {
-        async { Err("no snapshots here".to_owned()) }.boxed()
-    }
-
-    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
-        self.0.status_requests.fetch_add(1, Ordering::Relaxed);
-        let host = self.0.host(to);
-        async move { Ok(host?.replica_statuses(groups)) }.boxed()
+    /// Serves Raft messages and replica statuses. Any other request fails, in particular a read index of one group.
+    async fn call(self: Arc<Self>, to: NodeId, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
+        let is_exchange = request.uri().path() == grpc::EXCHANGE;
+        let question = grpc::decode::<Question>(&request.into_body().collect().await?.to_bytes());
+        let host = self.up.lock().get(&to).cloned().ok_or("the node is down")?;
+        let reply = match question.filter(|_| is_exchange).and_then(|question| question.what) {
+            Some(question::What::Raft(message)) => {
+                let delay = self.slow.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
+                tokio::time::sleep(delay.unwrap_or_default()).await;
+                answer::What::Raft(host.deliver(message).await?)
+            }
+            Some(question::What::Standings(request)) => {
+                self.status_requests.fetch_add(1, Ordering::Relaxed);
+                answer::What::Standings(host.replica_statuses(request.groups.into_iter().map(GroupId)))
+            }
+            _ => return Err("unexpected request".into()),
+        };
+        Ok(grpc::response(&Answer { what: Some(reply), ..Answer::default() }))
     }
 
-    fn read_index(&self, _: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
-        async move { Err(RaftError::Unavailable { group, reason: "unexpected per-group read".into() }) }.boxed()
+    fn peers(self: &Arc<Self>) -> Peers {
+        let network = Arc::clone(self);
+        Peers::simulated(Arc::new(move |to, request| Arc::clone(&network).call(to, request).boxed()))
     }
 }
 
@@ -69,7 +67,7 @@ impl Cluster {
             let election_ms = if node == 1 { (150, 300) } else { (3_600_000, 3_600_001) };
             let options = HostOptions { election_ms, ..options(node) };
             let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
-            let router = Arc::new(Router::through(Arc::new(TestTransport(Arc::clone(&network)))));
+            let router = Arc::new(Router::over(network.peers()));
             let host = Host::open_with_router(options, disk, clock(), rng, metrics(), router).await.unwrap();
             network.up.lock().insert(NodeId(node), host.clone());
             let started = GROUPS.map(|group| {
@@ -125,9 +123,9 @@ async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_ea
         for replicas in cluster.groups.values() {
             let before = cluster.network.status_requests.load(Ordering::Relaxed);
             let groups: Vec<&Group> = replicas.iter().map(|(group, _)| group).collect();
-            let standings = ReplicaStatuses::fetch(&groups).await;
+            let statuses = ReplicaStatuses::fetch(&groups).await;
             for group in &groups {
-                group.read_index_by(&standings).await.unwrap();
+                group.read_index_by(&statuses).await.unwrap();
             }
             assert!(replicas[at].1.entries().contains(&payload(n)), "entry {n} was acknowledged and is not seen");
             // The second peer may not be contacted if the first completes the majority.

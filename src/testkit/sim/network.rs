@@ -1,6 +1,7 @@
 //! The simulated network: messages are delayed, reordered and lost, and links are cut in one or both directions.
 //!
 //! *Invariants:*
+//! - All traffic between nodes, Raft included, goes through the real gRPC client and service.
 //! - A message is handled by the process that is alive on arrival, whether or not the sender still waits.
 //! - Only a live process sends a response.
 //! - The sender detects a loss within [`RESPONSE_TIMEOUT`], as on a connection that times out.
@@ -14,7 +15,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -26,11 +26,11 @@ use super::Planted;
 use super::world::World;
 use crate::api::grpc::PeerService;
 use crate::env::{Rng, SeededRng};
-use crate::model::NodeId;
 use crate::peers::SimulatedHandler;
-use crate::proto::v1::RaftMessage;
 use crate::proto::v1::peer_server::PeerServer;
-use crate::raft::{GroupId, Host, RaftError, SimulatedTransport, leader_of, vote_of};
+use crate::proto::v1::{Answer, Question, RaftMessage, ReadIndexReply, ReadIndexRequest, answer, question};
+use crate::raft::{GroupId, leader_of, vote_of};
+use crate::testkit::grpc;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,10 +59,9 @@ struct State {
     listeners: BTreeMap<u64, Listener>,
 }
 
-/// The request handlers of a process.
+/// The gRPC server of a process.
 #[derive(Clone)]
 pub(super) struct Listener {
-    pub(super) host: Host,
     pub(super) server: PeerServer<PeerService>,
     pub(super) alive: Arc<AtomicBool>,
 }
@@ -138,123 +137,109 @@ impl Port {
         self.world.nodes[&self.node].wait_while_paused().await;
     }
 
-    /// Sends a request to another node. Returns `Err` if no response arrives.
-    fn send_request<T: Send + 'static>(
-        &self,
-        to: u64,
-        work: impl FnOnce(Listener) -> BoxFuture<'static, T> + Send + 'static,
-    ) -> BoxFuture<'static, Result<T, String>> {
-        let (world, from, alive) = (Arc::clone(&self.world), self.node, Arc::clone(&self.alive));
-        let port = self.clone();
-        async move {
-            port.wait_while_paused().await;
-            if !alive.load(Ordering::Relaxed) || !world.network.transmit(from, to).await {
-                tokio::time::sleep(RESPONSE_TIMEOUT).await;
-                return Err("node is unreachable".to_owned());
-            }
-            let Some(listener) = world.network.listener(to) else { return Err("node is down".to_owned()) };
-            let (sender, receiver) = oneshot::channel();
-            let listens = Arc::clone(&listener.alive);
-            tokio::spawn(async move {
-                world.nodes[&to].wait_while_paused().await;
-                let response = work(listener).await;
-                world.nodes[&to].wait_while_paused().await;
-                if listens.load(Ordering::Relaxed) && world.network.transmit(to, from).await {
-                    // The sender may have stopped waiting.
-                    drop(sender.send(response));
-                }
-            });
-            match tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await {
-                Ok(Ok(response)) => Ok(response),
-                Ok(Err(_)) | Err(_) => Err("response was lost".to_owned()),
-            }
-        }
-        .boxed()
-    }
-
     /// Returns a transport that delivers gRPC requests to the servers of other nodes.
     pub(super) fn transport(&self) -> SimulatedHandler {
         let port = self.clone();
-        Arc::new(move |to, request| {
-            // A response, even a streamed one, arrives completely or not at all.
-            let work = move |mut listener: Listener| {
-                async move {
-                    let (head, body) = listener.server.call(request).await?.into_parts();
-                    Ok::<_, StdError>(http::Response::from_parts(head, Body::new(body.collect().await?)))
-                }
-                .boxed()
-            };
-            let pending = port.send_request(to.0, work);
-            let result = pending.map(|response| match response {
-                Ok(result) => result,
-                Err(reason) => Err(StdError::from(Status::unavailable(reason))),
-            });
-            result.boxed()
-        })
+        Arc::new(move |to, request| port.clone().call(to.0, request).boxed())
+    }
+
+    /// Carries one call. Its request and its response, even if streamed, arrive completely or not at all.
+    async fn call(self, to: u64, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
+        let (head, body) = request.into_parts();
+        let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
+        if self.world.planted(Planted::SkippedReadIndex)
+            && let Some(response) = skip_read_index(&request)
+        {
+            return Ok(response?);
+        }
+        if request.uri().path() == grpc::INSTALL_SNAPSHOT {
+            self.world.count("snapshot sent");
+        }
+        let raft_message = raft_message_of(&request);
+        if let Some(message) = &raft_message {
+            self.observe_request(to, message)?;
+        }
+        let (world, from) = (Arc::clone(&self.world), self.node);
+        self.wait_while_paused().await;
+        if !self.is_alive() || !world.network.transmit(from, to).await {
+            tokio::time::sleep(RESPONSE_TIMEOUT).await;
+            return Err(Status::unavailable("node is unreachable").into());
+        }
+        let listener = world.network.listener(to).ok_or_else(|| Status::unavailable("node is down"))?;
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(async move {
+            world.nodes[&to].wait_while_paused().await;
+            let response = serve(&world, to, listener.server, request, raft_message).await;
+            world.nodes[&to].wait_while_paused().await;
+            if listener.alive.load(Ordering::Relaxed) && world.network.transmit(to, from).await {
+                // The sender may have stopped waiting.
+                drop(sender.send(response));
+            }
+        });
+        match tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) | Err(_) => Err(Status::unavailable("response was lost").into()),
+        }
+    }
+
+    /// Shows an outgoing Raft message to the trace and the invariants. Fails if its group is isolated.
+    fn observe_request(&self, to: u64, message: &RaftMessage) -> Result<(), Status> {
+        let world = &self.world;
+        if world.network.state.lock().isolated == Some(GroupId(message.group)) {
+            return Err(Status::unavailable("group is isolated"));
+        }
+        if self.is_alive() {
+            world.trace.note(&[self.node, to, message.group, message.body.len() as u64]);
+            if let Some(leader) = leader_of(&message.body) {
+                world.leaders.lock().leads(world, message.group, leader, (self.node, self.incarnation));
+            }
+        }
+        Ok(())
     }
 }
 
-impl SimulatedTransport for Port {
-    fn message(&self, to: NodeId, message: RaftMessage) -> BoxFuture<'static, Result<RaftMessage, String>> {
-        let (world, group, replica) = (Arc::clone(&self.world), message.group, message.to);
-        if world.network.state.lock().isolated == Some(GroupId(group)) {
-            return async { Err("group is isolated".to_owned()) }.boxed();
+/// Runs a request on the server of `node`, and shows a vote in its response to the invariants.
+async fn serve(
+    world: &Arc<World>,
+    node: u64,
+    mut server: PeerServer<PeerService>,
+    request: http::Request<Bytes>,
+    raft_message: Option<RaftMessage>,
+) -> Result<http::Response<Body>, StdError> {
+    let (head, body) = server.call(request.map(|data| grpc::body(data, None))).await?.into_parts();
+    let body = body.collect().await?;
+    let (trailers, data) = (body.trailers().cloned(), body.to_bytes());
+    if let Some(message) = raft_message
+        && let Some(Answer { what: Some(answer::What::Raft(reply)), .. }) = grpc::decode(&data)
+        && let Some((promise, granted)) = vote_of(&message.body, &reply.body)
+    {
+        world.promises.lock().record(world, message.group, message.to, promise);
+        if granted {
+            super::faults::maybe_crash(world, node, 5, "after a vote");
         }
-        if self.alive.load(Ordering::Relaxed) {
-            world.trace.note(&[self.node, to.0, message.group, message.body.len() as u64]);
-            if let Some(leads) = leader_of(&message.body) {
-                world.leaders.lock().leads(&world, group, leads, (self.node, self.incarnation));
-            }
-        }
-        let work = move |listener: Listener| {
-            async move {
-                let request = message.body.clone();
-                let response = listener.host.deliver(message).await.map_err(|e| e.to_string())?;
-                if let Some((promise, granted)) = vote_of(&request, &response.body) {
-                    world.promises.lock().record(&world, group, replica, promise);
-                    if granted {
-                        super::faults::maybe_crash(&world, to.0, 5, "after a vote");
-                    }
-                }
-                Ok(response)
-            }
-            .boxed()
-        };
-        self.send_request(to.0, work).map(Result::flatten).boxed()
     }
+    Ok(http::Response::from_parts(head, grpc::body(data, trailers)))
+}
 
-    fn snapshot(&self, to: NodeId, head: RaftMessage, body: Bytes) -> BoxFuture<'static, Result<RaftMessage, String>> {
-        let world = Arc::clone(&self.world);
-        world.count("snapshot sent");
-        let work = move |listener: Listener| {
-            let installed = async move { listener.host.install_body(head, move |out| out.write_all(&body)).await };
-            installed.map(|done| done.map_err(|e| e.to_string())).boxed()
-        };
-        self.send_request(to.0, work).map(Result::flatten).boxed()
-    }
+fn question_of(request: &http::Request<Bytes>) -> Option<question::What> {
+    (request.uri().path() == grpc::EXCHANGE).then(|| grpc::decode::<Question>(request.body())?.what)?
+}
 
-    fn replica_statuses(&self, to: NodeId, groups: Vec<GroupId>) -> BoxFuture<'static, Result<Bytes, String>> {
-        if self.world.planted(Planted::SkippedReadIndex) {
-            return async { Err("request skipped".to_owned()) }.boxed();
-        }
-        self.send_request(to.0, move |listener: Listener| async move { listener.host.replica_statuses(groups) }.boxed())
+fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
+    match question_of(request)? {
+        question::What::Raft(message) => Some(message),
+        _ => None,
     }
+}
 
-    fn read_index(&self, to: NodeId, group: GroupId) -> BoxFuture<'static, Result<u64, RaftError>> {
-        if self.world.planted(Planted::SkippedReadIndex) {
-            // Index 0 lets the read use whatever is applied locally.
-            return async { Ok(0) }.boxed();
-        }
-        let work = move |listener: Listener| {
-            async move {
-                let none = || RaftError::NoSuchGroup { group, reason: "is not here".into() };
-                listener.host.group(group).ok_or_else(none)?.leader_read_index().await
-            }
-            .boxed()
-        };
-        let pending = self.send_request(to.0, work);
-        pending
-            .map(move |response| response.map_err(|reason| RaftError::Unavailable { group, reason }).flatten())
-            .boxed()
+/// Answers a replica's requests for read indexes so that it reads whatever it has applied. Returns `None` for all other
+/// requests.
+fn skip_read_index(request: &http::Request<Bytes>) -> Option<Result<http::Response<Body>, Status>> {
+    if let Some(question::What::Standings(statuses)) = question_of(request) {
+        // A request without groups is a probe.
+        return (!statuses.groups.is_empty()).then(|| Err(Status::unavailable("request skipped")));
     }
+    let read =
+        (request.uri().path() == grpc::READ_INDEX).then(|| grpc::decode::<ReadIndexRequest>(request.body()))??;
+    (!read.want_members).then(|| Ok(grpc::response(&ReadIndexReply { index: 0, ..ReadIndexReply::default() })))
 }

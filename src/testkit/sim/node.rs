@@ -157,7 +157,9 @@ impl World {
             ..HostOptions::new(PathBuf::from("/data"), NodeId(id))
         };
         let rng = Arc::new(SeededRng::new(node.rng.next_u64()));
-        let router = Arc::new(Router::through(Arc::new(port.clone())));
+        let peers = Peers::simulated(port.transport());
+        peers.identify(peers::Identity { cluster: bootstrap::CLUSTER.to_string(), node: NodeId(id) });
+        let router = Arc::new(Router::over(peers.clone()));
         let raft = metrics.raft.clone();
         let cluster_clock = self.compares_clocks.then(|| Arc::new(ClusterClock::new(node.clock.clone())));
         let clock: Arc<dyn Clock> = match &cluster_clock {
@@ -168,7 +170,7 @@ impl World {
         for group in &host.stored_groups() {
             self.promises.lock().check_recovered(self, *group, host.stored_replica(*group), host.stored_vote(*group));
         }
-        let built = self.build(id, host.clone(), port, metrics, (clock, cluster_clock)).await;
+        let built = self.build(id, host.clone(), (port, peers), metrics, (clock, cluster_clock)).await;
         if built.is_err() {
             alive.store(false, Ordering::Relaxed);
             host.shutdown().await;
@@ -181,12 +183,11 @@ impl World {
         self: &Arc<Self>,
         id: u64,
         host: Host,
-        port: Port,
+        (port, peers): (Port, Peers),
         metrics: Metrics,
         (clock, cluster_clock): (Arc<dyn Clock>, Option<Arc<ClusterClock>>),
     ) -> anyhow::Result<SimProcess> {
-        let (alive, peers) = (port.alive.clone(), Peers::simulated(port.transport()));
-        peers.identify(peers::Identity { cluster: bootstrap::CLUSTER.to_string(), node: NodeId(id) });
+        let alive = port.alive.clone();
         let (machine, views) = meta::MetaMachine::new();
         let initial =
             Bootstrap::Members { replica: bootstrap::meta_replica(id), members: bootstrap::initial_members() };
@@ -215,7 +216,7 @@ impl World {
             metrics,
         };
         let service = grpc::PeerService { peers, host: host.clone(), meta: meta.clone(), roles: parts.roles.clone() };
-        self.network.plug_in(id, Listener { host: host.clone(), server: service.server(), alive: alive.clone() });
+        self.network.plug_in(id, Listener { server: service.server(), alive: alive.clone() });
         let mut tasks = JoinSet::new();
         tasks.spawn(leases.run());
         if let Some(clock) = cluster_clock {
