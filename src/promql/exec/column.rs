@@ -133,6 +133,28 @@ impl From<Vec<Series>> for Vector {
     }
 }
 
+/// A series of a range vector or of a range query's result.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RangeSeries {
+    pub labels: Labels,
+    /// Timestamps (ms) and values.
+    pub floats: Vec<(i64, f64)>,
+    /// Timestamps (ms) and native histograms.
+    pub histograms: Vec<(i64, Arc<Histogram>)>,
+}
+
+impl RangeSeries {
+    pub fn samples(&self) -> usize {
+        self.floats.len() + self.histograms.len()
+    }
+
+    /// Memory used, in bytes.
+    pub fn bytes(&self) -> usize {
+        let histograms: usize = self.histograms.iter().map(|(_, h)| 16 + h.heap_bytes()).sum();
+        size_of::<Self>() + self.labels.heap_bytes() + 16 * self.floats.capacity() + histograms
+    }
+}
+
 /// A scalar on each step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScalarColumn {
@@ -169,7 +191,7 @@ pub enum Value {
     /// An instant vector.
     Vector(Vector),
     /// A range vector; only occurs as the result of an instant query.
-    Matrix(Vec<super::result::RangeSeries>),
+    Matrix(Vec<RangeSeries>),
 }
 
 impl Value {

@@ -5,39 +5,16 @@
 //!
 //! *Not here:* JSON (`api`), merging of partial results (`exec::grouping`).
 
-use std::sync::Arc;
-
+pub use super::column::RangeSeries;
 use super::column::{Column, Sample, ScalarColumn, Series, Value};
 use super::control::Budget;
 use super::counts::SampleCounts;
 use super::error::Error;
 use super::labels::{drop_reserved, has_equal, merge_equal};
 use super::sort::sorted;
-use crate::model::{Histogram, Labels, StepGrid};
+use crate::model::{Labels, StepGrid};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::is_absent;
-
-/// A series of a range vector or of a range query's result.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct RangeSeries {
-    pub labels: Labels,
-    /// Timestamps (ms) and values.
-    pub floats: Vec<(i64, f64)>,
-    /// Timestamps (ms) and native histograms.
-    pub histograms: Vec<(i64, Arc<Histogram>)>,
-}
-
-impl RangeSeries {
-    pub fn samples(&self) -> usize {
-        self.floats.len() + self.histograms.len()
-    }
-
-    /// Memory used, in bytes.
-    pub fn bytes(&self) -> usize {
-        let histograms: usize = self.histograms.iter().map(|(_, h)| 16 + h.heap_bytes()).sum();
-        size_of::<Self>() + self.labels.heap_bytes() + 16 * self.floats.capacity() + histograms
-    }
-}
 
 /// A sample of an instant query's result.
 #[derive(Debug, Clone, PartialEq)]
