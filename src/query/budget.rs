@@ -173,9 +173,6 @@ impl QueryBudget {
     }
 }
 
-/// Increment in which [`BatchedCharge`] charges the budget.
-const CHARGE_INCREMENT_BYTES: u64 = 256 << 10;
-
 /// Batches many small charges to avoid updating the shared counters for each. The surplus is released on drop.
 #[derive(Debug)]
 pub struct BatchedCharge<'a> {
@@ -193,13 +190,7 @@ impl<'a> BatchedCharge<'a> {
     pub fn charge(&mut self, bytes: u64) -> Result<(), Error> {
         self.budget.check()?;
         if bytes > self.surplus {
-            let missing = bytes - self.surplus;
-            let step = missing.next_multiple_of(CHARGE_INCREMENT_BYTES);
-            // Near the limit the missing bytes may fit although a full increment does not.
-            self.surplus += match self.budget.add(step) {
-                Ok(()) => step,
-                Err(_) => self.budget.add(missing).map(|()| missing)?,
-            };
+            self.surplus += self.budget.take_at_least((bytes - self.surplus) as usize)? as u64;
         }
         self.surplus -= bytes;
         Ok(())
@@ -209,6 +200,44 @@ impl<'a> BatchedCharge<'a> {
 impl Drop for BatchedCharge<'_> {
     fn drop(&mut self) {
         self.budget.release(self.surplus);
+    }
+}
+
+/// Bytes charged until this is dropped.
+pub(crate) struct ChargeGuard<'b> {
+    budget: &'b QueryBudget,
+    bytes: u64,
+}
+
+impl<'b> ChargeGuard<'b> {
+    pub(crate) fn new(budget: &'b QueryBudget) -> Self {
+        Self { budget, bytes: 0 }
+    }
+
+    pub(crate) fn release(&mut self, bytes: u64) {
+        self.budget.release(bytes);
+        self.bytes -= bytes;
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Leaves the bytes charged until the query ends.
+    pub(crate) fn keep(mut self) {
+        self.bytes = 0;
+    }
+
+    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
+        self.budget.charge(bytes)?;
+        self.bytes += bytes;
+        Ok(())
+    }
+}
+
+impl Drop for ChargeGuard<'_> {
+    fn drop(&mut self) {
+        self.budget.release(self.bytes);
     }
 }
 

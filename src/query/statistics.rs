@@ -13,9 +13,8 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
-use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::querier::Querier;
-use super::remote::heads_client::ChargeGuard;
 use super::remote::wire::HeadQuery;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};

@@ -52,6 +52,13 @@ pub trait Meter: Send + Sync {
 
     /// Releases reserved bytes.
     fn give_back(&self, bytes: usize);
+
+    /// Reserves at least `bytes`, rounded up to a large increment if that fits. Returns the amount reserved.
+    fn take_at_least(&self, bytes: usize) -> Result<usize, error::Error> {
+        let rounded = bytes.next_multiple_of(RESERVATION_BYTES);
+        // Near the limit, the exact amount may fit although a full increment does not.
+        self.take(rounded).map(|()| rounded).or_else(|_| self.take(bytes).map(|()| bytes))
+    }
 }
 
 /// Limits of one query.
@@ -144,14 +151,7 @@ impl Budget {
 
     fn reserve_shortfall(&mut self) -> Result<(), Error> {
         let Some(meter) = self.meter.as_ref().filter(|_| self.bytes > self.metered) else { return Ok(()) };
-        let missing = self.bytes - self.metered;
-        let step = missing.next_multiple_of(RESERVATION_BYTES);
-        // Near the limit, the exact amount may fit although a full increment does not.
-        let taken = match meter.take(step) {
-            Ok(()) => step,
-            Err(_) => meter.take(missing).map(|()| missing).map_err(Error::Bytes)?,
-        };
-        self.metered += taken;
+        self.metered += meter.take_at_least(self.bytes - self.metered).map_err(Error::Bytes)?;
         Ok(())
     }
 

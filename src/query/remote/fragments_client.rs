@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use super::heads_client::{ChargeGuard, MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
+use super::heads_client::{MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
 use super::wire::{EvaluateRpc, decompress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
@@ -26,7 +26,7 @@ use crate::promql::exec::result::QueryResult;
 use crate::promql::plan::{Fragment, Op, Plan};
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{EvaluateRequest, Failure};
-use crate::query::budget::QueryBudget;
+use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::query::frontend::QueryEvaluator;
 use crate::query::heads::LocalShards;
 use crate::query::metrics::Distribution;

@@ -27,7 +27,7 @@ use crate::meta::{self, Views};
 use crate::model::NodeId;
 use crate::peers::PeerError;
 use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
-use crate::query::budget::QueryBudget;
+use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
@@ -66,40 +66,6 @@ pub(crate) struct RemotePart<'b> {
     pub(crate) sealed: bool,
     pub(crate) head: Head,
     _held: ChargeGuard<'b>,
-}
-
-/// Bytes charged until this is dropped.
-pub(crate) struct ChargeGuard<'b> {
-    budget: &'b QueryBudget,
-    bytes: u64,
-}
-
-impl<'b> ChargeGuard<'b> {
-    pub(crate) fn new(budget: &'b QueryBudget) -> Self {
-        Self { budget, bytes: 0 }
-    }
-
-    pub(crate) fn release(&mut self, bytes: u64) {
-        self.budget.release(bytes);
-        self.bytes -= bytes;
-    }
-
-    /// Leaves the bytes charged until the query ends.
-    pub(crate) fn keep(mut self) {
-        self.bytes = 0;
-    }
-
-    pub(crate) fn charge(&mut self, bytes: u64) -> Result<(), Error> {
-        self.budget.charge(bytes)?;
-        self.bytes += bytes;
-        Ok(())
-    }
-}
-
-impl Drop for ChargeGuard<'_> {
-    fn drop(&mut self) {
-        self.budget.release(self.bytes);
-    }
 }
 
 /// The reason a request to a node failed.
@@ -248,7 +214,7 @@ impl RemoteHeads {
                 RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
             })?;
             // A decoded head is larger than its wire form; the difference is known only now.
-            held.charge((reader.bytes() as u64).saturating_sub(held.bytes)).map_err(RemoteReadError::Fatal)?;
+            held.charge((reader.bytes() as u64).saturating_sub(held.bytes())).map_err(RemoteReadError::Fatal)?;
         }
         let early = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(early)?;
