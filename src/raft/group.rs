@@ -25,10 +25,10 @@ use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use super::context::LogContext;
 use super::error::RaftError;
 use super::frame::MAX_PAYLOAD;
 use super::index::GroupLog;
-use super::log::LogContext;
 use super::machine;
 use super::transport::{Raft, Router};
 use super::types::{Command, GroupId, ReplicaId, TypeConfig};

@@ -24,11 +24,12 @@ use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
 use tokio::task::JoinHandle;
 
+use super::context::LogContext;
 use super::error::RaftError;
 use super::group::{self, Group};
 use super::heartbeat::{self, is_sole_voter, tick_when_not_alone};
 use super::index::GroupLog;
-use super::log::{Log, LogContext};
+use super::log::Log;
 use super::machine::MachineAdapter;
 use super::metrics::Metrics;
 use super::snapshot::{self, Snapshots};

@@ -16,8 +16,9 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::context::LogContext;
 use super::index::GroupLog;
-use super::log::{Log, LogContext};
+use super::log::Log;
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::{SnapshotWriter, StateMachine};
 use super::types::{Command, LeaderId, LogId, Payload, Peer, SnapshotMeta, StoredMembership, TypeConfig, next_index};

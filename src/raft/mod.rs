@@ -22,6 +22,7 @@
 mod activity;
 mod codec;
 mod commits;
+mod context;
 mod delivery;
 mod error;
 mod failure;

@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::codec;
+use super::context::LogContext;
 use super::error::RaftError;
 use super::frame::{self, Frame, FrameKind};
 use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
-use super::log::LogContext;
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{GroupId, LeaderId, LogId, Vote, next_index};
 

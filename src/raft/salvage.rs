@@ -12,9 +12,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::context::LogContext;
 use super::error::RaftError;
 use super::frame::{self, FrameHeader, FrameKind};
-use super::log::{Log, LogContext, read_entry};
+use super::log::{Log, read_entry};
 use super::metrics::Metrics;
 use super::recover::{RecoveredGroup, Replay, trailing};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};

@@ -18,10 +18,9 @@ use futures::{Stream, TryStreamExt};
 use parking_lot::Mutex;
 
 use super::codec::{self, Input};
+use super::context::{FULL_DISK_RETRY, LogContext};
 use super::error::RaftError;
-use super::log::LogContext;
 use super::types::{GroupId, SnapshotMeta, next_index};
-use super::writer::FULL_DISK_RETRY;
 use crate::env::disk::{self, Disk, DiskFile};
 
 const MAGIC: &[u8; 8] = b"MLRAFTS1";

@@ -8,9 +8,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::context::LogContext;
 use super::error::RaftError;
 use super::index::GroupLog;
-use super::log::{Log, LogContext};
+use super::log::Log;
 use super::metrics::Metrics;
 use super::types::{GroupId, Payload, ReplicaId};
 use super::writer::WriterOptions;

@@ -12,23 +12,19 @@ use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
-use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, oneshot};
 
 use super::codec::{self, Checkpoint};
+use super::context::{LogContext, LogUsage};
 use super::frame::{BatchBuf, FrameHeader, FrameKind, entry_size};
 use super::index::{EntrySlot, FrameLocation, GroupLog};
-use super::log::{LogContext, LogUsage};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::types::{Entry, GroupId, LogId, TypeConfig, Vote};
 
 /// Maximum size of a group commit; a larger operation gets a commit of its own.
 const BATCH_BYTES: usize = 8 << 20;
-
-/// How long to wait before trying again to write to a full disk.
-pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
 /// The recipient to notify once an operation is durable.
 pub(crate) enum WriteCallback {

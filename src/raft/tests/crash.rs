@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use super::*;
+use crate::raft::context::LogContext;
 use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
-use crate::raft::log::{Log, LogContext};
+use crate::raft::log::Log;
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Payload, Vote};
 use crate::raft::writer::{WriteCallback, WriterOptions};

@@ -6,7 +6,8 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::log::{Log, LogContext};
+use crate::raft::context::LogContext;
+use crate::raft::log::Log;
 use crate::raft::machine::MachineAdapter;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::store::LogStore;

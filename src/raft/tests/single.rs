@@ -245,7 +245,8 @@ async fn reads_on_a_removed_replica_fail_immediately() {
 #[tokio::test]
 async fn snapshot_overrides_a_conflicting_log_tail() {
     use crate::raft::codec::log_id;
-    use crate::raft::log::{Log, LogContext};
+    use crate::raft::context::LogContext;
+    use crate::raft::log::Log;
     use crate::raft::snapshot::Snapshots;
     use crate::raft::types::{SnapshotMeta, Vote};
     use crate::raft::writer::WriterOptions;

@@ -1,0 +1,126 @@
+//! The state of a node's log that all its users share: failure, stall and size.
+//!
+//! *Invariants:* the first fatal failure is kept, and never cleared.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::metrics::Metrics;
+use crate::env::Clock;
+
+/// How long to wait before trying again to write to a full disk.
+pub(super) const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
+
+/// State shared by the writer, the host and the groups.
+pub(crate) struct LogContext {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) metrics: Metrics,
+    fatal: watch::Sender<Option<String>>,
+    stalled: AtomicBool,
+    pub(crate) stopping: AtomicBool,
+    usage: Mutex<LogUsage>,
+    /// Notified when a new segment is started.
+    pub(crate) grown: Notify,
+}
+
+/// The log's newest segment and total size.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LogUsage {
+    pub(crate) newest: u64,
+    pub(crate) live_bytes: u64,
+    /// Segments up to this number must be deleted to meet the size limit.
+    pub(crate) due: Option<u64>,
+}
+
+impl LogContext {
+    pub(crate) fn new(clock: Arc<dyn Clock>, metrics: Metrics) -> Arc<Self> {
+        Arc::new(Self {
+            clock,
+            metrics,
+            fatal: watch::Sender::new(None),
+            stalled: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
+            usage: Mutex::default(),
+            grown: Notify::new(),
+        })
+    }
+
+    /// The fatal failure, if one has occurred.
+    pub(crate) fn fatal(&self) -> Option<String> {
+        self.fatal.borrow().clone()
+    }
+
+    /// Reports a fatal failure; only the first is stored.
+    pub(crate) fn fail(&self, reason: String) {
+        tracing::error!(reason, "the log or one of its groups failed, the node must stop");
+        self.fatal.send_if_modified(|kept| {
+            let first = kept.is_none();
+            kept.get_or_insert(reason);
+            first
+        });
+    }
+
+    /// Resolves with the first failure.
+    pub(crate) async fn failed(&self) -> String {
+        let mut fatal = self.fatal.subscribe();
+        loop {
+            if let Some(reason) = self.fatal() {
+                return reason;
+            }
+            if fatal.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_stalled(&self, stalled: bool) {
+        if self.stalled.swap(stalled, Ordering::Relaxed) != stalled {
+            tracing::warn!(stalled, "log waits for disk space");
+            self.metrics.log_stalled.set(i64::from(stalled));
+        }
+    }
+
+    /// Retries `attempt` while the disk is full, marking the log as stalled. Blocks.
+    pub(crate) fn wait_for_space<T>(&self, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match attempt() {
+                Err(e) if e.kind() == io::ErrorKind::StorageFull && !self.is_stopping() => {
+                    if !self.is_stalled() {
+                        tracing::warn!(error = %e, "the log cannot grow");
+                    }
+                    self.set_stalled(true);
+                    std::thread::sleep(FULL_DISK_RETRY);
+                }
+                done => {
+                    self.set_stalled(false);
+                    return done;
+                }
+            }
+        }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_usage(&self, usage: LogUsage, segments: usize) {
+        self.metrics.log_segments.set(segments as i64);
+        self.metrics.log_live.set(usage.live_bytes as i64);
+        if std::mem::replace(&mut *self.usage.lock(), usage).newest != usage.newest {
+            self.grown.notify_one();
+        }
+    }
+
+    pub(crate) fn usage(&self) -> LogUsage {
+        *self.usage.lock()
+    }
+}
