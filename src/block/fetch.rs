@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use arrow_array::RecordBatch;
 use bytes::Bytes;
+use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
@@ -21,8 +22,7 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::page_index::offset_index::PageLocation;
 
-use super::reader::FileRef;
-use super::schema::{VERSION, VERSION_KEY};
+use super::schema::{Kind, VERSION, VERSION_KEY};
 use super::size_checks;
 use super::sparse::{self, SparseFile};
 use super::{Error, Result};
@@ -35,6 +35,15 @@ const COALESCE_GAP: u64 = 16 << 10;
 
 /// Rows per record batch.
 const BATCH_ROWS: usize = 1024;
+
+/// A file of a block in the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileRef {
+    pub kind: Kind,
+    pub path: Path,
+    /// File size in bytes.
+    pub size: u64,
+}
 
 pub(crate) struct OpenFile {
     store: Arc<dyn ObjectStore>,
@@ -174,7 +183,7 @@ impl OpenFile {
         mut each: impl FnMut(&RecordBatch) -> std::result::Result<(), String>,
     ) -> Result<()> {
         let run = || -> std::result::Result<usize, String> {
-            size_checks::check_pages(self, bytes, group, columns, rows)?;
+            size_checks::check_pages(self.footer(), bytes, group, columns, rows.selection(self.rows(group)))?;
             let mask = ProjectionMask::columns(self.metadata.parquet_schema(), columns.iter().copied());
             let mut builder = ParquetRecordBatchReaderBuilder::new_with_metadata(bytes.clone(), self.metadata.clone())
                 .with_projection(mask)
@@ -232,7 +241,7 @@ impl RowSet {
     }
 
     /// Returns `None` if all rows are selected.
-    pub(super) fn selection(&self, total_rows: usize) -> Option<RowSelection> {
+    fn selection(&self, total_rows: usize) -> Option<RowSelection> {
         let Self::Some(rows) = self else { return None };
         if rows.len() == total_rows {
             return None;

@@ -31,6 +31,8 @@ mod levels;
 mod packed;
 mod pages;
 mod reader;
+mod row_group;
+mod rows_file;
 mod samples;
 mod select;
 mod series;
@@ -50,8 +52,9 @@ mod tests;
 pub mod format {}
 
 pub use error::{Error, Result};
+pub use fetch::FileRef;
 pub use packed::PackedSeries;
-pub use reader::{BlockReader, BlockSeries, FileRef};
+pub use reader::{BlockReader, BlockSeries};
 pub use schema::Kind;
 pub use select::Admit;
 pub use sizes::{ColumnSize, FileSizes};

@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::Result;
-use super::reader::RowsFile;
-use super::select::{DecodeTarget, RowGroupPlan};
+use super::row_group::{DecodeTarget, DecodedSamples, RowGroupPlan};
+use super::rows_file::RowsFile;
 use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
 use crate::model::{Columns, Labels, TimeRange};
@@ -58,51 +58,6 @@ pub(crate) struct PackedSelection {
     open: Mutex<HashMap<usize, Arc<Mutex<Option<DecodedSeriesBatch>>>>>,
     /// Empty buffers for reuse, so that a query over many series allocates only for its first batch.
     spare: Mutex<Vec<DecodedSamples>>,
-}
-
-/// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct DecodedSamples {
-    /// The samples; timestamps are omitted unless `timelines` is empty.
-    pub(crate) columns: Columns,
-    /// The timestamps of each row, in time order.
-    pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
-}
-
-impl DecodedSamples {
-    pub(crate) fn len(&self) -> usize {
-        self.columns.values.len()
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    pub(crate) fn last(&self) -> Option<i64> {
-        let of_lines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
-        self.columns.timestamps.last().or_else(of_lines).copied()
-    }
-
-    fn append_to(&self, out: &mut Columns) {
-        for timeline in &self.timelines {
-            out.timestamps.extend_from_slice(timeline);
-        }
-        out.append(&self.columns);
-    }
-
-    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying floats if `out` is empty.
-    fn move_to(&mut self, out: &mut Columns) {
-        if out.is_empty() && self.columns.histograms.is_empty() {
-            std::mem::swap(&mut out.values, &mut self.columns.values);
-            std::mem::swap(&mut out.starts, &mut self.columns.starts);
-        }
-        self.append_to(out);
-    }
-
-    fn clear(&mut self) {
-        self.columns.clear();
-        self.timelines.clear();
-    }
 }
 
 struct DecodedSeriesBatch {

@@ -11,33 +11,23 @@
 //! *Invariants:* label queries fetch nothing once the block is open. Footers and directories stay cached until the
 //! reader is dropped; [`BlockReader::heap_bytes`] reports their size.
 //!
-//! *Not here:* fetching (`fetch`), decoding samples (`select`), listing blocks (`store`).
+//! *Not here:* fetching (`fetch`), decoding samples (`packed`), listing blocks (`store`).
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int32Type, TimestampMillisecondType};
 use object_store::ObjectStore;
-use object_store::path::Path;
 
-use super::directory::{HISTOGRAM_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
-use super::fetch::{OpenFile, RowSet};
+use super::Result;
+use super::fetch::{FileRef, OpenFile, RowSet};
 use super::index::SeriesIndex;
-use super::packed::PackedSeries;
+use super::packed::{PackedSelection, PackedSeries};
+use super::rows_file::RowsFile;
 use super::schema::{Kind, TENANT_KEY};
-use super::select::Admit;
+use super::select::{Admit, fetch_rows};
 use super::series::{SeriesBatch, read_map};
-use super::{Error, Result};
 use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, Sight, TimeRange};
-
-/// A file of a block in the store.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileRef {
-    pub kind: Kind,
-    pub path: Path,
-    /// File size in bytes.
-    pub size: u64,
-}
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
@@ -47,54 +37,6 @@ pub struct BlockSeries {
     pub hash: u64,
     /// The samples in time order.
     pub samples: Columns,
-}
-
-/// A samples or histograms file, which has one row per series and slice.
-pub(crate) struct RowsFile {
-    pub(crate) file: OpenFile,
-    directories: Vec<OnceLock<RowDirectory>>,
-    columns: &'static [&'static str],
-}
-
-impl RowsFile {
-    async fn open(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
-        let columns = if file.kind == Kind::Samples { &SAMPLE_COLUMNS[..] } else { &HISTOGRAM_COLUMNS[..] };
-        let file = OpenFile::open(store, file).await?;
-        let directories = (0..file.footer().num_row_groups()).map(|_| OnceLock::new()).collect();
-        Ok(Self { file, directories, columns })
-    }
-
-    /// Number of row groups.
-    pub(crate) fn groups(&self) -> usize {
-        self.directories.len()
-    }
-
-    /// The directory of a row group, if it was loaded.
-    pub(crate) fn directory(&self, group: usize) -> Option<&RowDirectory> {
-        self.directories[group].get()
-    }
-
-    /// Loads the directories of row groups that are not loaded yet.
-    pub(crate) async fn load(&self, groups: &[usize]) -> Result<()> {
-        let mut byte_ranges = Vec::new();
-        let missing: Vec<usize> = groups.iter().copied().filter(|g| self.directory(*g).is_none()).collect();
-        for group in &missing {
-            self.file.ranges(*group, self.columns, &RowSet::All, &mut byte_ranges)?;
-        }
-        let bytes = self.file.fetch(byte_ranges).await?;
-        for group in missing {
-            let mut directory = RowDirectory::default();
-            self.file.decode(&bytes, group, self.columns, &RowSet::All, |batch| directory.extend(batch))?;
-            // A concurrent query may already have stored an identical directory.
-            let _ = self.directories[group].set(directory);
-        }
-        Ok(())
-    }
-
-    fn heap_bytes(&self) -> usize {
-        self.file.heap_bytes()
-            + self.directories.iter().filter_map(OnceLock::get).map(RowDirectory::heap_bytes).sum::<usize>()
-    }
 }
 
 /// A block, open for reading. Cheap to share behind an `Arc`; all methods take `&self`.
@@ -242,6 +184,37 @@ impl BlockReader {
         Ok(with_labels.map(|(row, e)| (self.index.labels(*row), e)).collect())
     }
 
+    /// Reads the samples in `range` of the given series (ascending row numbers), omitting empty series.
+    async fn read_series(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<BlockSeries>> {
+        let mut found = Vec::with_capacity(wanted.len());
+        for series in self.pack_series(wanted, range.into(), &|_| Ok(())).await? {
+            let (labels, hash) = (series.labels.clone(), series.hash);
+            let samples = series.samples()?;
+            if !samples.is_empty() {
+                found.push(BlockSeries { labels, hash, samples });
+            }
+        }
+        Ok(found)
+    }
+
+    /// Fetches the samples that `sight` selects from the given series (ascending row numbers). Calls `admit` before
+    /// allocating memory.
+    pub(crate) async fn pack_series(
+        &self,
+        wanted: &[u32],
+        sight: Sight,
+        admit: &Admit<'_>,
+    ) -> Result<Vec<PackedSeries>> {
+        admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
+        let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
+            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, sight, admit).await.map(Some),
+            None => Ok(None),
+        };
+        let files = [pack(&self.samples, Kind::Samples).await?, pack(&self.histograms, Kind::Histograms).await?];
+        let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), sight.range);
+        Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
+    }
+
     /// Heap bytes held: series, footers, scalar columns seen so far.
     pub fn heap_bytes(&self) -> usize {
         let files = [&self.timelines, &self.exemplars];
@@ -284,9 +257,4 @@ impl BlockScan<'_> {
         self.next = end;
         self.reader.read_series(&rows, TimeRange::all()).await.map(Some)
     }
-}
-
-/// The error for a row that refers to a timeline when the timelines file is missing.
-pub(crate) fn no_timelines(of: &OpenFile) -> Error {
-    of.corrupt("rows refer to timelines, but the block has no timelines file")
 }

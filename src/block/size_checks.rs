@@ -6,10 +6,10 @@
 //! *Not here:* checking that the declared sizes are correct, which happens during decoding (`fetch`).
 
 use bytes::Bytes;
+use parquet::arrow::arrow_reader::RowSelection;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::ParquetMetaData;
 
-use super::fetch::{OpenFile, RowSet};
 use super::sparse::SparseFile;
 use super::thrift::{self, PageHeader};
 
@@ -52,15 +52,14 @@ pub(super) fn check_offset_indexes(metadata: &ParquetMetaData, tail: &Bytes, siz
 
 /// Validates the headers of the pages about to be decoded, because the decoder allocates the sizes they declare.
 pub(super) fn check_pages(
-    file: &OpenFile,
+    footer: &ParquetMetaData,
     bytes: &SparseFile,
     group: usize,
     columns: &[&str],
-    rows: &RowSet,
+    selection: Option<RowSelection>,
 ) -> Result<(), String> {
-    let index = file.footer().page_index_for_row_group(group);
-    let selection = rows.selection(file.rows(group));
-    for (i, chunk) in file.footer().row_group(group).columns().iter().enumerate() {
+    let index = footer.page_index_for_row_group(group);
+    for (i, chunk) in footer.row_group(group).columns().iter().enumerate() {
         let root = chunk.column_path().parts().first().map_or("", String::as_str);
         if !columns.contains(&root) {
             continue;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use object_store::ObjectStore;
 
+use super::fetch::FileRef;
 use super::fetch::OpenFile;
-use super::reader::FileRef;
 use super::schema::Kind;
 use super::{Error, Result};
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* each timeline is read once, however many series share it.
 //!
-//! *Not here:* writing timelines (`timelines`), reading the corresponding values (`select`).
+//! *Not here:* writing timelines (`timelines`), reading the corresponding values (`row_group`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +12,6 @@ use hashbrown::HashMap;
 use super::Result;
 use super::fetch::{OpenFile, RowSet};
 use super::pages::{ListColumn, ListKind};
-use super::reader::{BlockReader, no_timelines};
 use super::size_checks::MAX_VALUES;
 use crate::model::Sight;
 
@@ -48,41 +47,39 @@ impl TimelineView {
     }
 }
 
-impl BlockReader {
-    /// Reads the timelines with the given ids, which the rows of `referrer` refer to.
-    pub(super) async fn read_timelines(
-        &self,
-        referrer: &OpenFile,
-        mut ids: Vec<u32>,
-        sight: &Sight,
-    ) -> Result<TimelineViews> {
-        ids.sort_unstable();
-        ids.dedup();
-        let mut out = TimelineViews::with_capacity(ids.len());
-        let Some(last) = ids.last().copied() else { return Ok(out) };
-        let file = self.timelines.as_ref().ok_or_else(|| no_timelines(referrer))?;
-        if file.footer().num_row_groups() == 0 || last as usize >= file.rows(0) {
-            return Err(referrer.corrupt(format!("a row refers to missing timeline {last}")));
-        }
-        let mut byte_ranges = Vec::new();
-        file.ranges(0, &["ts"], &RowSet::Some(ids.clone()), &mut byte_ranges)?;
-        let bytes = file.fetch(byte_ranges).await?;
-        let mut left = MAX_VALUES as usize;
-        let read = |column: ListColumn| {
-            column.read(&bytes, &ids, |i, mut row| {
-                let timestamps = row.integers()?;
-                if !timestamps.is_sorted_by(|a, b| a < b) {
-                    return Err("timestamps of a timeline are not strictly ascending".into());
-                }
-                let line = TimelineView::new(timestamps, sight);
-                // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
-                // already been dropped.
-                left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;
-                out.insert(ids[i], line);
-                Ok(())
-            })
-        };
-        ListColumn::new(file, 0, ListKind::Timestamps).and_then(read).map_err(|reason| file.corrupt(reason))?;
-        Ok(out)
+/// Reads the timelines with the given ids from `file`, which the rows of `referrer` refer to.
+pub(super) async fn read_timelines(
+    file: Option<&OpenFile>,
+    referrer: &OpenFile,
+    mut ids: Vec<u32>,
+    sight: &Sight,
+) -> Result<TimelineViews> {
+    ids.sort_unstable();
+    ids.dedup();
+    let mut out = TimelineViews::with_capacity(ids.len());
+    let Some(last) = ids.last().copied() else { return Ok(out) };
+    let file = file.ok_or_else(|| referrer.corrupt("rows refer to timelines, but the block has no timelines file"))?;
+    if file.footer().num_row_groups() == 0 || last as usize >= file.rows(0) {
+        return Err(referrer.corrupt(format!("a row refers to missing timeline {last}")));
     }
+    let mut byte_ranges = Vec::new();
+    file.ranges(0, &["ts"], &RowSet::Some(ids.clone()), &mut byte_ranges)?;
+    let bytes = file.fetch(byte_ranges).await?;
+    let mut left = MAX_VALUES as usize;
+    let read = |column: ListColumn| {
+        column.read(&bytes, &ids, |i, mut row| {
+            let timestamps = row.integers()?;
+            if !timestamps.is_sorted_by(|a, b| a < b) {
+                return Err("timestamps of a timeline are not strictly ascending".into());
+            }
+            let line = TimelineView::new(timestamps, sight);
+            // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
+            // already been dropped.
+            left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;
+            out.insert(ids[i], line);
+            Ok(())
+        })
+    };
+    ListColumn::new(file, 0, ListKind::Timestamps).and_then(read).map_err(|reason| file.corrupt(reason))?;
+    Ok(out)
 }

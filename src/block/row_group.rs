@@ -1,0 +1,294 @@
+//! Plans which rows and columns of a row group to read, and decodes them into samples.
+//!
+//! *Terms:*
+//! - *hit*: a row of a selected series that overlaps the time range.
+//! - *plan*: the hits in one row group and the columns to read for them.
+//!
+//! *Invariants:* the samples of a series are appended in time order. Rows that overlap in time are corrupt.
+//!
+//! *Not here:* finding the hits and fetching their pages (`select`), choosing when to decode (`packed`).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use parquet::file::statistics::Statistics;
+use smallvec::SmallVec;
+
+use super::decimal::Decimal;
+use super::directory::RowHit;
+use super::fetch::{OpenFile, RowSet};
+use super::pages::{ListColumn, ListKind, RowValues};
+use super::schema::Kind;
+use super::sparse::SparseFile;
+use super::timeline_view::{TimelineView, TimelineViews};
+use super::{Result, histograms};
+use crate::model::{Columns, Histogram, STALE_NAN_BITS};
+
+/// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct DecodedSamples {
+    /// The samples; timestamps are omitted unless `timelines` is empty.
+    pub(crate) columns: Columns,
+    /// The timestamps of each row, in time order.
+    pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
+}
+
+impl DecodedSamples {
+    pub(crate) fn len(&self) -> usize {
+        self.columns.values.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(crate) fn last(&self) -> Option<i64> {
+        let of_lines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
+        self.columns.timestamps.last().or_else(of_lines).copied()
+    }
+
+    pub(crate) fn append_to(&self, out: &mut Columns) {
+        for timeline in &self.timelines {
+            out.timestamps.extend_from_slice(timeline);
+        }
+        out.append(&self.columns);
+    }
+
+    /// Like [`DecodedSamples::append_to`], but swaps buffers instead of copying floats if `out` is empty.
+    pub(crate) fn move_to(&mut self, out: &mut Columns) {
+        if out.is_empty() && self.columns.histograms.is_empty() {
+            std::mem::swap(&mut out.values, &mut self.columns.values);
+            std::mem::swap(&mut out.starts, &mut self.columns.starts);
+        }
+        self.append_to(out);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.columns.clear();
+        self.timelines.clear();
+    }
+}
+
+/// The rows and columns to read from one row group.
+pub(crate) struct RowGroupPlan {
+    group: usize,
+    /// Sorted by row, and therefore by index among the selected series.
+    hits: Vec<RowHit>,
+    /// The columns to read, each with the ascending indexes of the hits that have data in it.
+    columns: Vec<(&'static str, Vec<usize>)>,
+}
+
+/// Output buffers for a contiguous range of the selected series.
+pub(crate) struct DecodeTarget<'a> {
+    pub(crate) positions: Range<usize>,
+    /// The samples decoded so far, one entry per position.
+    pub(crate) series: &'a mut [DecodedSamples],
+}
+
+impl DecodeTarget<'_> {
+    fn samples_mut(&mut self, hit: &RowHit) -> &mut DecodedSamples {
+        &mut self.series[hit.series_index - self.positions.start]
+    }
+}
+
+impl RowGroupPlan {
+    pub(crate) fn new(file: &OpenFile, group: usize, kind: Kind, hits: Vec<RowHit>) -> Self {
+        let which = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
+            hits.iter().enumerate().filter(|(_, h)| keep(h)).map(|(i, _)| i).collect()
+        };
+        let mut columns = match kind {
+            Kind::Histograms => vec![("histogram", which(&|_| true))],
+            _ => vec![("value_i", which(&|h| h.decimal.is_some())), ("value_f", which(&|h| h.decimal.is_none()))],
+        };
+        if has_created(file, group) {
+            columns.push(("created", which(&|_| true)));
+        }
+        columns.retain(|(_, hits)| !hits.is_empty());
+        Self { group, hits, columns }
+    }
+
+    pub(crate) fn hits(&self) -> &[RowHit] {
+        &self.hits
+    }
+
+    /// Returns each hit of the first column with the number of the page that holds it.
+    pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a RowHit, usize)> {
+        let first = self.columns.first();
+        let pages = first.map(|(name, _)| file.page_starts(self.group, name)).unwrap_or_default();
+        let hits = first.into_iter().flat_map(|(_, hits)| hits).map(|i| &self.hits[*i]);
+        hits.map(move |hit| (hit, pages.partition_point(|start| *start <= i64::from(hit.row))))
+    }
+
+    fn rows(&self, hits: &[usize]) -> RowSet {
+        RowSet::Some(hits.iter().map(|i| self.hits[*i].row).collect())
+    }
+
+    pub(crate) fn ranges(&self, file: &OpenFile, byte_ranges: &mut Vec<Range<u64>>) -> Result<()> {
+        self.columns.iter().try_for_each(|(name, hits)| file.ranges(self.group, &[name], &self.rows(hits), byte_ranges))
+    }
+
+    /// Decodes the hits that belong to the series in `target`.
+    pub(super) fn decode(
+        &self,
+        file: &OpenFile,
+        bytes: &SparseFile,
+        timelines: &TimelineViews,
+        target: &mut DecodeTarget,
+    ) -> Result<()> {
+        let from = self.hits.partition_point(|h| h.series_index < target.positions.start);
+        let to = self.hits.partition_point(|h| h.series_index < target.positions.end);
+        let timelines: Option<Vec<&TimelineView>> =
+            self.hits[from..to].iter().map(|h| timelines.get(&h.timeline)).collect();
+        let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
+        // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
+        let begins: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
+        for (name, hits) in &self.columns {
+            let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
+            if hits.is_empty() {
+                continue;
+            }
+            if let Some(kind) = ListKind::from_name(name) {
+                self.decode_values(file, kind, hits, bytes, |hit| timelines[hit - from], target)?;
+                continue;
+            }
+            let mut next = hits.iter();
+            file.decode(bytes, self.group, &[name], &self.rows(hits), |batch| {
+                let rows: Vec<usize> = next.by_ref().take(batch.num_rows()).copied().collect();
+                let rows = rows.iter().map(|i| (&self.hits[*i], timelines[*i - from], begins[*i - from]));
+                if *name == "histogram" {
+                    for ((hit, timeline, _), row) in rows.zip(histograms::decode(batch)?) {
+                        push_histograms(timeline, &row, &mut target.samples_mut(hit).columns)?;
+                    }
+                } else {
+                    for ((hit, timeline, begin), starts) in rows.zip(histograms::decode_created(batch)?) {
+                        push_starts(timeline, &starts, begin, &mut target.samples_mut(hit).columns)?;
+                    }
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Decodes the rows of `hits` of a column of values.
+    fn decode_values<'l>(
+        &self,
+        file: &OpenFile,
+        kind: ListKind,
+        hits: &[usize],
+        bytes: &SparseFile,
+        timeline: impl Fn(usize) -> &'l TimelineView,
+        target: &mut DecodeTarget,
+    ) -> Result<()> {
+        let wanted: Vec<u32> = hits.iter().map(|i| self.hits[*i].row).collect();
+        let read = |column: ListColumn| {
+            column.read(bytes, &wanted, |i, row| {
+                let hit = &self.hits[hits[i]];
+                push_values(row, timeline(hits[i]), hit.decimal, target.samples_mut(hit))
+            })
+        };
+        ListColumn::new(file, self.group, kind).and_then(read).map_err(|reason| file.corrupt(reason))
+    }
+}
+
+/// Appends the selected values of a row.
+fn push_values(
+    mut row: RowValues<'_, '_>,
+    timeline: &TimelineView,
+    decimal: Option<Decimal>,
+    decoded: &mut DecodedSamples,
+) -> std::result::Result<(), String> {
+    if row.len != timeline.len {
+        return Err(format!("a row has {} values for {} timestamps", row.len, timeline.len));
+    }
+    if decoded.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= *first) {
+        return Err("rows of a series overlap in time".into());
+    }
+    decoded.timelines.push(Arc::clone(&timeline.timestamps));
+    let out = &mut decoded.columns;
+    out.values.reserve(timeline.timestamps.len());
+    match decimal {
+        Some(Decimal { scale: 0, mul: 1 }) | None => {
+            take_runs(&mut row, &timeline.runs, &mut out.values, |n| n as f64)?
+        }
+        Some(decimal) => take_runs(&mut row, &timeline.runs, &mut out.values, |n| decimal.value(n))?,
+    }
+    if !out.starts.is_empty() {
+        out.starts.resize(out.values.len(), 0);
+    }
+    Ok(())
+}
+
+/// Appends the values of a row at the indexes in `runs`, with nulls as stale markers, and skips the rest.
+fn take_runs(
+    row: &mut RowValues<'_, '_>,
+    runs: &[Range<usize>],
+    out: &mut Vec<f64>,
+    convert: impl Fn(i64) -> f64,
+) -> std::result::Result<(), String> {
+    let (mut at, mut nulls) = (0, row.nulls);
+    for run in runs {
+        while at < run.end {
+            // Find the end of the current stretch of only nulls or only non-nulls.
+            let (end, null) = match nulls {
+                [first, ..] if first.start <= at => (first.end, true),
+                [first, ..] => (first.start, false),
+                [] => (run.end, false),
+            };
+            let to = end.min(run.end);
+            let from = run.start.clamp(at, to);
+            if null {
+                out.resize(out.len() + to - from, f64::from_bits(STALE_NAN_BITS));
+                nulls = if end <= run.end { &nulls[1..] } else { nulls };
+            } else {
+                row.skip(from - at)?;
+                row.take(to - from, out, &convert)?;
+            }
+            at = to;
+        }
+    }
+    row.skip_rest()
+}
+
+/// Whether the row group may have start timestamps; false if its statistics show only nulls.
+fn has_created(file: &OpenFile, group: usize) -> bool {
+    let chunks = file.footer().row_group(group).columns();
+    let found = chunks.iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == "created"));
+    found.is_some_and(|c| {
+        c.statistics().and_then(Statistics::null_count_opt).is_none_or(|nulls| nulls != c.num_values().max(0) as u64)
+    })
+}
+
+fn push_histograms(
+    timeline: &TimelineView,
+    row: &[Arc<Histogram>],
+    out: &mut Columns,
+) -> std::result::Result<(), String> {
+    if row.len() != timeline.len {
+        return Err(format!("a row has {} histograms for {} timestamps", row.len(), timeline.len));
+    }
+    if out.timestamps.last().zip(timeline.timestamps.first()).is_some_and(|(last, first)| last >= first) {
+        return Err("rows of a series overlap in time".into());
+    }
+    for (t, h) in timeline.timestamps.iter().zip(timeline.runs.iter().flat_map(|run| &row[run.clone()])) {
+        out.push_histogram(*t, Arc::clone(h));
+    }
+    Ok(())
+}
+
+fn push_starts(
+    timeline: &TimelineView,
+    starts: &[i64],
+    begin: usize,
+    out: &mut Columns,
+) -> std::result::Result<(), String> {
+    if starts.is_empty() || timeline.timestamps.is_empty() {
+        return Ok(());
+    }
+    if starts.len() != timeline.len || out.values.len() != begin + timeline.timestamps.len() {
+        return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), timeline.len));
+    }
+    out.starts.resize(begin, 0);
+    timeline.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
+    Ok(())
+}
