@@ -30,7 +30,7 @@ mod reconciler;
 pub(crate) mod repair;
 mod replacement;
 mod replicas;
-mod roles;
+pub(crate) mod roles;
 mod rules;
 mod startup;
 
@@ -56,6 +56,7 @@ use crate::raft::{Group, Host};
 use crate::store::cache::CachedStore;
 use crate::telemetry;
 use components::{Components, Metrics};
+use roles::RunningRoles;
 
 /// Time allowed at shutdown for the groups to write their snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -169,16 +170,10 @@ impl Node {
         components.start_clock_sync(cluster_clock, &mut background);
         let shards = components.start_shards(&mut background).await?;
         components.persist_horizons(&mut background);
-        background.spawn(components.copier().run());
         let cache = components.cache().await?;
-        let (ingest, queries) = components.start_roles(&shards, Arc::new(cache.clone()), &mut background)?;
+        let RunningRoles { ingest, queries, compactor } =
+            components.start_roles(&shards, Arc::new(cache.clone()), &mut background)?;
         components.monitor_ingest(&ingest, &mut background);
-        components.host.set_accepts_leadership(true);
-        background.spawn(components.sweeper().run());
-        let compactor = Arc::new(components.compactor());
-        if components.config.compaction.enabled {
-            background.spawn(Arc::clone(&compactor).run());
-        }
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
         let rules = components.start_rules(&ingest, &queries, shards.clone(), &mut background)?;
         let telemetry = root.finish();
@@ -187,12 +182,19 @@ impl Node {
             background.spawn(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
         }
         let ready = Arc::new(Readiness::default());
-        let (about, admin) = (components.about(), components.config.enable_admin_api);
-        let (gate, notifier) = (Arc::clone(&ingest), Arc::clone(&rules.tools.notifier));
-        let (cluster, ready_here, running) = (components.meta.clone(), Arc::clone(&ready), Arc::clone(&queries));
-        let app =
-            AppState { ingest, compactor, queries, shards, cluster, rules, telemetry, ready: ready_here, about, admin };
-        front.open(http::router(Arc::new(app)));
+        let notifier = Arc::clone(&rules.tools.notifier);
+        front.open(http::router(Arc::new(AppState {
+            ingest: Arc::clone(&ingest),
+            compactor,
+            queries: Arc::clone(&queries),
+            shards,
+            cluster: components.meta.clone(),
+            rules,
+            telemetry,
+            ready: Arc::clone(&ready),
+            about: components.about(),
+            admin: components.config.enable_admin_api,
+        })));
         tokio::select! {
             () = components.catch_up() => {}
             why = refused.wait() => return Err(PermanentFailure(why.clone()).into()),
@@ -200,7 +202,7 @@ impl Node {
         let took = components.clock.monotonic().saturating_sub(began);
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = took.as_millis() as u64, "started");
         components.report_readiness(&ready, &mut background);
-        let (host, peers, ingest, queries) = (components.host, components.meta.peers, gate, running);
+        let (host, peers) = (components.host, components.meta.peers);
         Ok(Self {
             host,
             peers,

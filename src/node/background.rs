@@ -119,11 +119,6 @@ pub(super) async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc
 /// Maximum delay before the first sweep for orphans. Some nodes restart before a full interval has passed.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 
-/// The delay before the first sweep and between later sweeps.
-pub(super) fn sweep_delays(interval: Duration) -> (Duration, Duration) {
-    (interval.min(FIRST_SWEEP_DELAY), interval)
-}
-
 /// Removes the files that tables no longer need from the bucket.
 pub(crate) struct Sweeper {
     pub bucket: Bucket,
@@ -131,18 +126,17 @@ pub(crate) struct Sweeper {
     pub meta: meta::Client,
     pub clock: Arc<dyn Clock>,
     pub config: LiveConfig,
-    /// The delay before the first sweep and between later sweeps.
-    pub delays: (Duration, Duration),
     pub metrics: store::Metrics,
 }
 
 impl Sweeper {
     /// Sweeps every table periodically.
     pub(crate) async fn run(self) {
-        let (mut wait, mut was_ours) = (self.delays.0, false);
+        let interval = self.config.store.gc_interval;
+        let (mut wait, mut was_ours) = (interval.min(FIRST_SWEEP_DELAY), false);
         loop {
             tokio::time::sleep(wait).await;
-            wait = self.delays.1;
+            wait = interval;
             // One sweeper per cluster is enough.
             if !self.meta.group.is_leader() {
                 continue;

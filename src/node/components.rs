@@ -33,7 +33,7 @@ use crate::alerting;
 use crate::api::grpc;
 use crate::api::http::{ProcessInfo, Readiness};
 use crate::block;
-use crate::compact::{self, CompactOptions, Compactor};
+use crate::compact;
 use crate::config::LiveConfig;
 use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
@@ -46,7 +46,7 @@ use crate::ingest::limits::sender_clocks::SenderClocks;
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::ingest::limits::series_quota::{self, SeriesQuotas};
 use crate::ingest::{self, Ingest, Shards};
-use crate::meta::{self, Copier, Leases};
+use crate::meta::{self, Leases};
 use crate::model::time::WINDOW_MS;
 use crate::peers::tls::Tls;
 use crate::peers::{self, Peers};
@@ -87,13 +87,15 @@ pub(crate) struct Components {
     pub budgets: SeriesBudgets,
     pub alerting: alerting::AlertingStateHandle,
     pub metrics: Metrics,
+    /// Initial and maximum delay after a failed copy of table versions.
+    pub copy_backoff: (Duration, Duration),
 }
 
 pub(crate) struct Metrics {
     pub raft: raft::Metrics,
-    meta: meta::Metrics,
+    pub meta: meta::Metrics,
     pub store: store::Metrics,
-    compact: compact::Metrics,
+    pub compact: compact::Metrics,
     ingest: ingest::metrics::Metrics,
     outcomes: ingest::outcome::Metrics,
     query: query::Metrics,
@@ -118,6 +120,23 @@ impl Metrics {
 }
 
 impl Components {
+    /// Assembles the components of a cluster member around its gRPC service, and starts renewing its leases.
+    pub(crate) fn new(
+        config: LiveConfig,
+        me: NodeIdentity,
+        service: grpc::PeerService,
+        bucket: Bucket,
+        metrics: Metrics,
+        background: &mut JoinSet<()>,
+    ) -> Self {
+        let grpc::PeerService { host, meta, roles } = service;
+        let tables = Arc::new(Tables::new(bucket.clone(), metrics.store.clone()));
+        let (clock, leases) = (Arc::clone(&meta.clock), Leases::new(me.node(), meta.clone()));
+        background.spawn(Arc::clone(&leases).run());
+        let (budgets, alerting, copy_backoff) = (Default::default(), Default::default(), meta::copier::RETRY_BACKOFF);
+        Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics, copy_backoff }
+    }
+
     /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
     pub(crate) async fn open(
         config: LiveConfig,
@@ -163,10 +182,8 @@ impl Components {
         };
         startup::set_peer_identity(&peers, &me);
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
-        let roles = Arc::new(OnceLock::new());
-        let service =
-            grpc::PeerService { peers: peers.clone(), host: host.clone(), meta: meta.clone(), roles: roles.clone() };
-        let (address, server) = (socket.address.clone(), peers::server().add_service(service.server()));
+        let service = grpc::PeerService::new(host, meta.clone());
+        let (address, server) = (socket.address.clone(), peers::server().add_service(service.clone().server()));
         background.spawn(async move {
             if let Err(e) = socket.serve(server, false).await {
                 tracing::error!(error = %e, "the gRPC server failed");
@@ -182,12 +199,7 @@ impl Components {
             why = rejection.wait() => return Err(PermanentFailure(why.clone()).into()),
         }
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
-        let tables = Arc::new(Tables::new(bucket.clone(), metrics.store.clone()));
-        let leases = Leases::new(me.node(), meta.clone());
-        background.spawn(Arc::clone(&leases).run());
-        let budgets = SeriesBudgets::default();
-        let alerting = alerting::AlertingStateHandle::default();
-        Ok(Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics })
+        Ok(Self::new(config, me, service, bucket, metrics, background))
     }
 
     /// Starts probing the other nodes and synchronising cluster time.
@@ -288,80 +300,21 @@ impl Components {
         }
     }
 
-    pub(crate) fn copier(&self) -> Copier {
-        let (meta, group) = (self.meta.clone(), self.meta.group.clone());
-        let propose = move |entry| {
-            let meta = meta.clone();
-            Box::pin(async move {
-                let reply = meta.propose_entry(entry).await;
-                reply.map_err(|e| crate::error::Error::new(crate::error::HasKind::kind(&e), e.to_string()))
-            }) as futures::future::BoxFuture<'static, _>
-        };
-        Copier {
-            bucket: self.bucket.clone(),
-            tables: Arc::clone(&self.tables),
-            views: self.meta.views.clone(),
-            propose: Arc::new(propose),
-            schema: Self::schema(),
-            is_leader: Arc::new(move || group.is_leader()),
-            backoff: meta::copier::RETRY_BACKOFF,
-            clock: Arc::clone(&self.clock),
-            metrics: self.metrics.meta.clone(),
-            store_metrics: self.metrics.store.clone(),
-        }
-    }
-
-    pub(crate) fn sweeper(&self) -> background::Sweeper {
-        background::Sweeper {
-            bucket: self.bucket.clone(),
-            tables: Arc::clone(&self.tables),
-            meta: self.meta.clone(),
-            clock: Arc::clone(&self.clock),
-            config: self.config.clone(),
-            delays: background::sweep_delays(self.config.store.gc_interval),
-            metrics: self.metrics.store.clone(),
-        }
-    }
-
     /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
     /// The cap stops one tenant that may be a year late from delaying all flushes.
-    fn out_of_order_ms(&self) -> i64 {
+    pub(super) fn out_of_order_ms(&self) -> i64 {
         let widest = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(widest);
         all.fold(widest(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
     }
 
-    fn schema() -> TableSchema {
+    pub(super) fn schema() -> TableSchema {
         static SCHEMA: LazyLock<TableSchema> = LazyLock::new(|| {
             let promoted: Vec<Arc<str>> = block::schema::DEFAULT_PROMOTED.map(Arc::from).to_vec();
             let json = block::schema::delta_schema_json(&promoted).into();
             TableSchema { version: SCHEMA_VERSION, json, rules: Some(TableRules::read_only()) }
         });
         SCHEMA.clone()
-    }
-
-    pub(crate) fn compactor(&self) -> Compactor {
-        let config = &self.config.compaction;
-        Compactor {
-            me: self.me.node(),
-            config: self.config.clone(),
-            meta: self.meta.clone(),
-            views: self.meta.views.clone(),
-            leases: Arc::clone(&self.leases),
-            tables: Arc::clone(&self.tables),
-            bucket: self.bucket.clone(),
-            schema: Self::schema(),
-            clock: Arc::clone(&self.clock),
-            options: CompactOptions {
-                interval: config.check_interval,
-                quiet: config.quiet_period,
-                out_of_order_ms: self.out_of_order_ms(),
-            },
-            metrics: self.metrics.compact.clone(),
-            pass_lock: tokio::sync::Mutex::default(),
-            quarantined: Default::default(),
-            retention_mismatches: Default::default(),
-        }
     }
 
     pub(crate) fn ingest(&self, shards: Shards) -> Ingest {

@@ -1,25 +1,38 @@
-//! Starts the write and read paths and connects them, for real and simulated nodes alike.
+//! Starts the roles of a node and connects them, for real and simulated nodes alike.
 
 use std::sync::Arc;
 
 use anyhow::ensure;
+use futures::future::BoxFuture;
 use object_store::ObjectStore;
 use tokio::task::JoinSet;
 
 use super::background;
 use super::components::Components;
 use crate::api::grpc;
+use crate::compact::{CompactOptions, Compactor};
+use crate::error::{Error, HasKind};
 use crate::ingest::{Ingest, Shards};
+use crate::meta::Copier;
 use crate::query::Queries;
 
+/// The roles that serve requests.
+pub(crate) struct RunningRoles {
+    pub ingest: Arc<Ingest>,
+    pub queries: Arc<Queries>,
+    pub compactor: Arc<Compactor>,
+}
+
 impl Components {
-    /// Builds both paths and hands them to the gRPC service. Queries read blocks through `store`.
+    /// Starts the write and read paths and the maintenance of the bucket, then lets the node lead groups. Queries read
+    /// blocks through `store`.
     pub(crate) fn start_roles(
         &self,
         shards: &Shards,
         store: Arc<dyn ObjectStore>,
         tasks: &mut JoinSet<()>,
-    ) -> anyhow::Result<(Arc<Ingest>, Arc<Queries>)> {
+    ) -> anyhow::Result<RunningRoles> {
+        tasks.spawn(self.copier().run());
         let ingest = Arc::new(self.ingest(shards.clone()));
         tasks.spawn(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         let heads = self.heads(shards.clone());
@@ -27,7 +40,13 @@ impl Components {
         let is_new = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
         let roles = grpc::Roles { ingest: Arc::clone(&ingest), heads, queries: Arc::clone(&queries) };
         ensure!(is_new && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
-        Ok((ingest, queries))
+        self.host.set_accepts_leadership(true);
+        tasks.spawn(self.sweeper().run());
+        let compactor = Arc::new(self.compactor());
+        if self.config.compaction.enabled {
+            tasks.spawn(Arc::clone(&compactor).run());
+        }
+        Ok(RunningRoles { ingest, queries, compactor })
     }
 
     /// Starts tracking head memory, write rates and active series. Simulated nodes run without this.
@@ -36,5 +55,63 @@ impl Components {
         tasks.spawn(background::monitor_heads(Arc::clone(ingest)));
         tasks.spawn(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
         tasks.spawn(background::count_active(Arc::clone(ingest)));
+    }
+
+    fn copier(&self) -> Copier {
+        let (meta, group) = (self.meta.clone(), self.meta.group.clone());
+        let propose = move |entry| {
+            let meta = meta.clone();
+            Box::pin(async move {
+                let reply = meta.propose_entry(entry).await;
+                reply.map_err(|e| Error::new(e.kind(), e.to_string()))
+            }) as BoxFuture<'static, _>
+        };
+        Copier {
+            bucket: self.bucket.clone(),
+            tables: Arc::clone(&self.tables),
+            views: self.meta.views.clone(),
+            propose: Arc::new(propose),
+            schema: Self::schema(),
+            is_leader: Arc::new(move || group.is_leader()),
+            backoff: self.copy_backoff,
+            clock: Arc::clone(&self.clock),
+            metrics: self.metrics.meta.clone(),
+            store_metrics: self.metrics.store.clone(),
+        }
+    }
+
+    fn sweeper(&self) -> background::Sweeper {
+        background::Sweeper {
+            bucket: self.bucket.clone(),
+            tables: Arc::clone(&self.tables),
+            meta: self.meta.clone(),
+            clock: Arc::clone(&self.clock),
+            config: self.config.clone(),
+            metrics: self.metrics.store.clone(),
+        }
+    }
+
+    fn compactor(&self) -> Compactor {
+        let config = &self.config.compaction;
+        Compactor {
+            me: self.me.node(),
+            config: self.config.clone(),
+            meta: self.meta.clone(),
+            views: self.meta.views.clone(),
+            leases: Arc::clone(&self.leases),
+            tables: Arc::clone(&self.tables),
+            bucket: self.bucket.clone(),
+            schema: Self::schema(),
+            clock: Arc::clone(&self.clock),
+            options: CompactOptions {
+                interval: config.check_interval,
+                quiet: config.quiet_period,
+                out_of_order_ms: self.out_of_order_ms(),
+            },
+            metrics: self.metrics.compact.clone(),
+            pass_lock: tokio::sync::Mutex::default(),
+            quarantined: Default::default(),
+            retention_mismatches: Default::default(),
+        }
     }
 }

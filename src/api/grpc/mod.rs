@@ -26,7 +26,6 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::ingest::Ingest;
 use crate::meta;
-use crate::peers::Peers;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
     Answer, EvaluatePiece, EvaluateRequest, HeadPiece, JoinReply, JoinRequest, PingReply, PingRequest, ProposeReply,
@@ -44,9 +43,8 @@ pub struct Roles {
 }
 
 /// Serves requests from other nodes.
+#[derive(Clone)]
 pub struct PeerService {
-    /// Provides this node's identity.
-    pub peers: Peers,
     pub host: Host,
     pub meta: meta::Client,
     /// Empty until start-up has built the roles.
@@ -54,6 +52,10 @@ pub struct PeerService {
 }
 
 impl PeerService {
+    pub fn new(host: Host, meta: meta::Client) -> Self {
+        Self { host, meta, roles: Arc::default() }
+    }
+
     /// Wraps the service for a tonic server.
     pub fn server(self) -> PeerServer<Self> {
         let bytes = crate::peers::MESSAGE_BYTES;
@@ -72,7 +74,7 @@ impl peer_server::Peer for PeerService {
     type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;
 
     async fn exchange(&self, request: Request<Streaming<Question>>) -> Result<Response<Self::ExchangeStream>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(exchange::serve(self.host.clone(), self.roles.clone(), request.into_inner())))
     }
 
@@ -80,32 +82,32 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<SnapshotPiece>>,
     ) -> Result<Response<RaftMessage>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         group::install_snapshot(&self.host, request.into_inner()).await.map(Response::new)
     }
 
     async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(group::propose(&self.host, request.into_inner()).await))
     }
 
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(group::read_index(&self.host, request.into_inner()).await))
     }
 
     async fn read_head(&self, request: Request<ReadHeadRequest>) -> Result<Response<Self::ReadHeadStream>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(head::read(&self.roles()?.heads, request.into_inner())))
     }
 
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<Self::EvaluateStream>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(head::evaluate(&self.roles()?.queries, request.into_inner())))
     }
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
-        self.peers.check(request.metadata())?;
+        self.meta.peers.check(request.metadata())?;
         Ok(Response::new(PingReply {}))
     }
 

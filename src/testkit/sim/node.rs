@@ -27,21 +27,19 @@ use crate::alerting::group_task::RulerContext;
 use crate::api::grpc;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};
 use crate::ingest::{Ingest, Shards};
-use crate::meta::{self, Leases, META};
+use crate::meta::{self, META};
 use crate::model::NodeId;
 use crate::node::components::{Components, Metrics};
 use crate::node::identity::NodeIdentity;
+use crate::node::roles::RunningRoles;
 use crate::peers::{self, Peers};
 use crate::query::Queries;
 use crate::raft::{Bootstrap, Host, HostOptions, Router};
-use crate::store::Tables;
 
 /// The time limit for stopping the tasks of a dead process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process with nothing to write may keep running after a power loss.
 const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay before the first bucket sweep, and the interval between sweeps.
-const SWEEP_DELAYS: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(5));
 /// The catalog copier's minimum and maximum back-off after a failure.
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
@@ -178,7 +176,7 @@ impl World {
         built
     }
 
-    /// Builds the same components as `node::Node`, in the same order.
+    /// Starts meta and the roles. Unlike `node::Node`, it needs no sockets, files or HTTP server.
     async fn build(
         self: &Arc<Self>,
         id: u64,
@@ -193,47 +191,23 @@ impl World {
             Bootstrap::Members { replica: bootstrap::meta_replica(id), members: bootstrap::initial_members() };
         let bootstrap = if host.stored_replica(META).is_some() { Bootstrap::Resume } else { initial };
         let group = host.start_group(META, Box::new(machine), bootstrap).await?;
-        let meta = meta::Client { group, views, peers: peers.clone(), clock: clock.clone() };
-        let (bucket, leases) = (bucket::of_process(self, alive.clone()), Leases::new(NodeId(id), meta.clone()));
-        let quiesced = metrics.raft.quiet_groups.clone();
-        let parts = Components {
-            config: self.config.clone(),
-            clock,
-            host: host.clone(),
-            me: NodeIdentity::new(
-                bootstrap::CLUSTER.to_string(),
-                NodeId(id),
-                bootstrap::meta_replica(id),
-                String::new(),
-            ),
-            roles: Arc::default(),
-            tables: Arc::new(Tables::new(bucket.clone(), metrics.store.clone())),
-            bucket: bucket.clone(),
-            meta: meta.clone(),
-            leases: leases.clone(),
-            budgets: Default::default(),
-            alerting: Default::default(),
-            metrics,
-        };
-        let service = grpc::PeerService { peers, host: host.clone(), meta: meta.clone(), roles: parts.roles.clone() };
-        self.network.plug_in(id, Listener { server: service.server(), alive: alive.clone() });
+        let meta = meta::Client { group, views, peers, clock };
+        let service = grpc::PeerService::new(host.clone(), meta.clone());
+        self.network.plug_in(id, Listener { server: service.clone().server(), alive: alive.clone() });
+        let me =
+            NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
+        let (bucket, quiesced) = (bucket::of_process(self, alive.clone()), metrics.raft.quiet_groups.clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(leases.run());
+        let mut components = Components::new(self.config.clone(), me, service, bucket.clone(), metrics, &mut tasks);
+        components.copy_backoff = COPIER_BACKOFF;
         if let Some(clock) = cluster_clock {
-            parts.start_clock_sync(clock, &mut tasks);
+            components.start_clock_sync(clock, &mut tasks);
         }
-        let shards = parts.start_shards(&mut tasks).await?;
-        let mut copier = parts.copier();
-        copier.backoff = COPIER_BACKOFF;
-        tasks.spawn(copier.run());
-        let (ingest, queries) = parts.start_roles(&shards, bucket.store().clone(), &mut tasks)?;
-        let with = (&ingest, &queries, shards.clone());
-        let rules = self.compares_clocks.then(|| rules::start(&port, &parts, with, &mut tasks)).transpose()?;
-        host.set_accepts_leadership(true);
-        tasks.spawn(Arc::new(parts.compactor()).run());
-        let mut sweeper = parts.sweeper();
-        sweeper.delays = SWEEP_DELAYS;
-        tasks.spawn(sweeper.run());
+        let shards = components.start_shards(&mut tasks).await?;
+        let RunningRoles { ingest, queries, .. } =
+            components.start_roles(&shards, bucket.store().clone(), &mut tasks)?;
+        let roles = (&ingest, &queries, shards.clone());
+        let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
         if self.planted(Planted::DuplicateFlush) {
             tasks.spawn(flush_again(ingest.flusher.clone()));
         }

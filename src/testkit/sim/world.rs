@@ -110,6 +110,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     config.flush.check_interval = Duration::from_millis(500);
     config.flush.late_interval = Duration::ZERO;
     config.compaction.check_interval = Duration::from_secs(2);
+    config.store.gc_interval = Duration::from_secs(5);
     config.query.threads = 1;
     config.query.results_cache_bytes = ByteSize(0);
     config.store.cache_memory_bytes = ByteSize::mib(4);
