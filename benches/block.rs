@@ -13,7 +13,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use metrolith::block::{Block, BlockReader, BlockWriter, FileRef, SeriesInput, WriterOptions, order};
+use metrolith::block::{BlockReader, BlockWriter, EncodedBlock, FileRef, SeriesInput, WriterOptions, order};
 use metrolith::model::labels::series_hash;
 use metrolith::model::{BlockName, Columns, Epoch, Labels, MatchOp, Matcher, ShardId, TimeRange};
 use object_store::memory::InMemory;
@@ -61,7 +61,7 @@ fn generate(series: usize) -> Vec<(Labels, Columns)> {
     out
 }
 
-fn write(series: &[(Labels, Columns)]) -> Block {
+fn write(series: &[(Labels, Columns)]) -> EncodedBlock {
     let name = BlockName::of_flush(Epoch(1), ShardId(0), START, 1);
     let mut writer = BlockWriter::new(WriterOptions::flush(name)).expect("default options");
     for (labels, samples) in series {
@@ -71,7 +71,7 @@ fn write(series: &[(Labels, Columns)]) -> Block {
     writer.finish().expect("block")
 }
 
-async fn open(block: &Block) -> BlockReader {
+async fn open(block: &EncodedBlock) -> BlockReader {
     let store = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for file in &block.files {

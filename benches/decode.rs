@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use metrolith::ingest::decode::{DecodeLimits, Decoder, Protocol};
+use metrolith::ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
 use metrolith::model::TenantId;
 use metrolith::proto::{prometheus, write_v2};
 use prost::Message;
@@ -73,7 +73,7 @@ fn decode(c: &mut Criterion) {
     let sets = label_sets(2000);
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::default());
     for (name, protocol, message) in
-        [("remote_write_v1", Protocol::V1, v1(&sets)), ("remote_write_v2", Protocol::V2, v2(&sets))]
+        [("remote_write_v1", WriteProtocol::V1, v1(&sets)), ("remote_write_v2", WriteProtocol::V2, v2(&sets))]
     {
         let body = snap::raw::Encoder::new().compress_vec(&message).expect("snappy");
         let mut decoder = Decoder::default();

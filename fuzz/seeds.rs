@@ -5,12 +5,12 @@ use std::path::Path as FilePath;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metrolith::block::Kind;
+use metrolith::block::FileKind;
 use metrolith::env::{Disk, SeededRng, SimDisk, SystemClock};
 use metrolith::head::Head;
 use metrolith::ingest::shard::entry::{SectionBuilder, SeriesRef, append_entry, close_entry, flushed_entry};
 use metrolith::meta::{
-    ClusterId, Command, Commit, Init, Join, MetaMachine, MetaReply, Node, NodeStatus, Placement, TableCommit,
+    ClusterId, Command, Commit, Init, JoinDetails, MetaMachine, MetaReply, Node, NodeStatus, Placement, TableCommit,
     shard_group,
 };
 use metrolith::model::labels::series_hash;
@@ -45,7 +45,7 @@ pub fn write(corpus: &FilePath) {
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(name), bytes).unwrap();
     };
-    for (at, kind) in Kind::ALL.into_iter().enumerate() {
+    for (at, kind) in FileKind::ALL.into_iter().enumerate() {
         let block = block_checks::block();
         let file = block.files.iter().find(|f| f.kind == kind).unwrap();
         save("block_reader", &format!("{kind}"), [&[at as u8][..], &file.bytes].concat());
@@ -86,8 +86,12 @@ fn commands() -> Vec<u8> {
         epoch: Epoch(1),
         tables: Vec::new(),
     };
-    let join =
-        Join { name: "two".into(), grpc: "two:9010".into(), meta_replica: Some(ReplicaId(2)), ..Join::default() };
+    let join = JoinDetails {
+        name: "two".into(),
+        grpc: "two:9010".into(),
+        meta_replica: Some(ReplicaId(2)),
+        ..JoinDetails::default()
+    };
     let tenant = TenantId::new("team-a").unwrap();
     let table = TableCommit { tenant: tenant.clone(), lines: "{}\n".into() };
     let commit = Commit {

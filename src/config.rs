@@ -42,7 +42,7 @@ pub use alerting::Alerting;
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
-use section::{Section, Setting};
+use section::{Setting, SettingsSection};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Write};
 pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 
@@ -326,14 +326,14 @@ pub fn flag_name(key: &str) -> String {
 }
 
 /// All dotted keys of a section.
-fn keys_of(section: &mut impl Section) -> Vec<String> {
+fn keys_of(section: &mut impl SettingsSection) -> Vec<String> {
     let mut keys = Vec::new();
     section.visit("", &mut |setting| keys.push(setting.key));
     keys
 }
 
 /// The values of all settings of a section, by key.
-fn values_of(section: &mut impl Section) -> BTreeMap<String, String> {
+fn values_of(section: &mut impl SettingsSection) -> BTreeMap<String, String> {
     let mut values = BTreeMap::new();
     section.visit("", &mut |setting| {
         values.insert(setting.key, setting.value.show());
@@ -341,7 +341,7 @@ fn values_of(section: &mut impl Section) -> BTreeMap<String, String> {
     values
 }
 
-fn set_in(section: &mut impl Section, key: &str, text: &str) -> Result<(), String> {
+fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(), String> {
     let mut outcome = None;
     section.visit("", &mut |setting: Setting<'_>| {
         if setting.key == key {
@@ -370,7 +370,7 @@ fn last_word(key: &str) -> &str {
     key.rsplit('.').next().unwrap_or(key)
 }
 
-fn check_bounds(section: &mut impl Section, prefix: &str) -> Result<(), Error> {
+fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), Error> {
     let mut first = None;
     section.visit(prefix, &mut |setting| {
         if let (false, Some((min, max)), None) = (setting.inside, &setting.bound, &first) {

@@ -83,7 +83,7 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
             tracing::info!(signal, "stopping before the node was ready");
             return Ok(());
         }
-        node = Node::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
+        node = RunningNode::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
     };
     let (fatal, refused) = (node.host.clone(), Arc::clone(&node.refused));
     tokio::select! {
@@ -134,7 +134,7 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
 }
 
 /// A running node.
-pub struct Node {
+pub struct RunningNode {
     host: Host,
     peers: Peers,
     ready: Arc<Readiness>,
@@ -151,7 +151,7 @@ pub struct Node {
     _lock: data_dir::DataDirLock,
 }
 
-impl Node {
+impl RunningNode {
     /// Starts all roles, and returns once the node serves requests.
     pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::RootRegistry) -> anyhow::Result<Self> {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));

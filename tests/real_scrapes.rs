@@ -11,7 +11,7 @@ use std::sync::Arc;
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int32Type, Int64Type};
 use arrow_array::{Array, RecordBatch};
-use metrolith::block::{Block, BlockReader, BlockWriter, FileRef, SeriesInput, WriterOptions, order};
+use metrolith::block::{BlockReader, BlockWriter, EncodedBlock, FileRef, SeriesInput, WriterOptions, order};
 use metrolith::model::labels::series_hash;
 use metrolith::model::time::window_start;
 use metrolith::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId};
@@ -70,7 +70,7 @@ fn in_order<'a>(
     series
 }
 
-fn write(start: i64, series: &[(&Labels, &Columns)]) -> Block {
+fn write(start: i64, series: &[(&Labels, &Columns)]) -> EncodedBlock {
     let tenant = TenantId::anonymous();
     let name = BlockName::of_flush(Epoch(1), ShardId(0), start, 1);
     let mut writer = BlockWriter::new(WriterOptions::flush(name).for_tenant(&tenant)).unwrap();
@@ -81,7 +81,7 @@ fn write(start: i64, series: &[(&Labels, &Columns)]) -> Block {
     writer.finish().unwrap()
 }
 
-async fn assert_reads_back(block: Block, series: &[(&Labels, &Columns)]) {
+async fn assert_reads_back(block: EncodedBlock, series: &[(&Labels, &Columns)]) {
     let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for file in block.files {

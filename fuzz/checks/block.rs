@@ -4,8 +4,8 @@
 use std::sync::{Arc, LazyLock};
 
 use futures::executor::block_on;
-use metrolith::block::schema::Kind;
-use metrolith::block::{Block, BlockReader, BlockWriter, Error, FileRef, SeriesInput, WriterOptions};
+use metrolith::block::schema::FileKind;
+use metrolith::block::{BlockReader, BlockWriter, EncodedBlock, Error, FileRef, SeriesInput, WriterOptions};
 use metrolith::model::labels::series_hash;
 use metrolith::model::{
     BlockName, Columns, Epoch, Exemplar, Histogram, Labels, MatchOp, Matcher, ShardId, Span, TenantId, TimeRange,
@@ -16,10 +16,10 @@ use object_store::{ObjectStore, ObjectStoreExt};
 
 const START: i64 = 1_780_272_000_000;
 
-static BLOCK: LazyLock<Block> = LazyLock::new(block);
+static BLOCK: LazyLock<EncodedBlock> = LazyLock::new(block);
 
 /// Builds a small block with decimals, doubles, histograms, stale markers, start timestamps and exemplars.
-pub fn block() -> Block {
+pub fn block() -> EncodedBlock {
     let tenant = TenantId::anonymous();
     let options = WriterOptions {
         row_group_rows: 3,
@@ -70,7 +70,7 @@ fn histogram(n: f64) -> Histogram {
 /// The first input byte selects the file to replace; the rest is its content.
 pub fn block_reader(data: &[u8]) -> bool {
     let Some((which, bytes)) = data.split_first() else { return false };
-    let which = Kind::ALL[usize::from(*which) % Kind::ALL.len()];
+    let which = FileKind::ALL[usize::from(*which) % FileKind::ALL.len()];
     let store = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for file in &BLOCK.files {

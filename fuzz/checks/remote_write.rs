@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use metrolith::ingest::decode::{DecodeError, DecodeLimits, Decoder, Protocol, WireErrorKind};
+use metrolith::ingest::decode::{DecodeError, DecodeLimits, Decoder, WireErrorKind, WriteProtocol};
 use metrolith::model::{Labels, TenantId};
 use metrolith::proto::{prometheus, write_v2};
 use prost::Message;
@@ -14,7 +14,7 @@ type Series = (Labels, Vec<(i64, u64, i64)>);
 
 /// Checks that the 1.0 decoder never panics and agrees with the generated protobuf types.
 pub fn remote_write_v1(data: &[u8]) {
-    let ours = decode(Protocol::V1, data);
+    let ours = decode(WriteProtocol::V1, data);
     let Ok(oracle) = prometheus::WriteRequest::decode(data) else { return };
     let Some(ours) = ours else { return };
     let mut want = Vec::new();
@@ -28,7 +28,7 @@ pub fn remote_write_v1(data: &[u8]) {
 
 /// Checks that the 2.0 decoder never panics and agrees with the generated protobuf types.
 pub fn remote_write_v2(data: &[u8]) {
-    let ours = decode(Protocol::V2, data);
+    let ours = decode(WriteProtocol::V2, data);
     let Ok(oracle) = write_v2::Request::decode(data) else { return };
     let Some(ours) = ours else { return };
     let mut want = Vec::new();
@@ -45,15 +45,15 @@ pub fn remote_write_v2(data: &[u8]) {
 }
 
 /// Runs the hand-written decoder. Returns `None` if it rejects the request, as the oracle does or by a stricter rule.
-fn decode(protocol: Protocol, data: &[u8]) -> Option<Decoder> {
+fn decode(protocol: WriteProtocol, data: &[u8]) -> Option<Decoder> {
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::default());
     let mut decoder = Decoder::default();
     let result = decoder.decode_message(protocol, data, &tenant, &limits);
     // Also decode the bytes as a compressed body: most are invalid, but none may cause a panic.
     let _ = Decoder::default().decode(protocol, data, &tenant, &limits);
     let oracle_accepts = match protocol {
-        Protocol::V1 => prometheus::WriteRequest::decode(data).is_ok(),
-        Protocol::V2 => write_v2::Request::decode(data).is_ok(),
+        WriteProtocol::V1 => prometheus::WriteRequest::decode(data).is_ok(),
+        WriteProtocol::V2 => write_v2::Request::decode(data).is_ok(),
     };
     match result {
         Ok(()) => Some(decoder),

@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use super::definition::{Definition, GroupKey, Origin};
+use super::definition::{Definition, GroupKey, GroupOrigin};
 use super::delta::{put_rule, put_time, read_rule, read_time};
 use super::elections::ObserveReplica;
 use super::log::Delivery;
@@ -159,7 +159,7 @@ impl SetFiles {
         let group = |r: &mut ByteReader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
         let groups = (0..r.count("groups")?).map(|_| group(r)).collect::<Result<_, Malformed>>()?;
         state.files.insert(node, digest);
-        state.define(index, |key| key.origin == Origin::File, groups);
+        state.define(index, |key| key.origin == GroupOrigin::File, groups);
         Ok(reply(Ok(())))
     }
 }
@@ -242,7 +242,7 @@ impl DeleteGroups {
         let mut optional = || (r.varint("flag")? == 1).then(|| r.str("name")).transpose();
         let (namespace, name): (Option<&str>, Option<&str>) = (optional()?, optional()?);
         let is_selected = |key: &GroupKey| {
-            key.origin == Origin::Api
+            key.origin == GroupOrigin::Api
                 && key.tenant.as_str() == tenant
                 && namespace.is_none_or(|namespace| key.namespace == namespace)
                 && name.is_none_or(|name| key.name == name)

@@ -14,12 +14,12 @@ use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigza
 use crate::model::TenantId;
 use crate::promql::ParseOptions;
 use crate::rules::compiled::CompiledRule;
-use crate::rules::file::{AlertRule, Group, Rule, RuleKind};
+use crate::rules::file::{AlertRule, GroupSpec, Rule, RuleKind};
 use crate::rules::schedule::{SlotGrid, steps};
 
 /// Where a group comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Origin {
+pub enum GroupOrigin {
     File,
     /// The configuration API.
     Api,
@@ -30,7 +30,7 @@ pub enum Origin {
 pub struct GroupKey {
     /// The tenant whose samples the group reads and writes.
     pub tenant: TenantId,
-    pub origin: Origin,
+    pub origin: GroupOrigin,
     /// The path of the rule file, or the API namespace.
     pub namespace: String,
     /// Unique within the namespace.
@@ -41,7 +41,7 @@ pub struct GroupKey {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Definition {
     /// The group as it was written.
-    pub group: Group,
+    pub group: GroupSpec,
     /// Time between slots, in milliseconds.
     pub interval_ms: i64,
     /// Subtracted from the slot to get the query time and sample timestamp, in milliseconds.
@@ -62,8 +62,8 @@ impl GroupKey {
     pub fn grid(&self, definition: &Definition) -> SlotGrid {
         match (definition.group.is_aligned, self.origin) {
             (true, _) => SlotGrid::aligned(definition.interval_ms),
-            (false, Origin::File) => SlotGrid::of(&self.namespace, &self.name, definition.interval_ms),
-            (false, Origin::Api) => {
+            (false, GroupOrigin::File) => SlotGrid::of(&self.namespace, &self.name, definition.interval_ms),
+            (false, GroupOrigin::Api) => {
                 let file = format!("{}/{}", self.tenant, self.namespace);
                 SlotGrid::of(&file, &self.name, definition.interval_ms)
             }
@@ -78,8 +78,8 @@ impl GroupKey {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_str(out, self.tenant.as_str());
         out.push(match self.origin {
-            Origin::File => 0,
-            Origin::Api => 1,
+            GroupOrigin::File => 0,
+            GroupOrigin::Api => 1,
         });
         put_str(out, &self.namespace);
         put_str(out, &self.name);
@@ -88,8 +88,8 @@ impl GroupKey {
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let origin = match r.byte("origin")? {
-            0 => Origin::File,
-            1 => Origin::Api,
+            0 => GroupOrigin::File,
+            1 => GroupOrigin::Api,
             _ => return Err(r.malformed("origin")),
         };
         Ok(Self { tenant, origin, namespace: r.str("namespace")?.to_owned(), name: r.str("group")?.to_owned() })
@@ -98,7 +98,7 @@ impl GroupKey {
 
 impl Definition {
     /// Resolves defaults and steps. An error names the rule that cannot be evaluated.
-    pub fn new(group: Group, defaults: GroupDefaults, options: ParseOptions) -> Result<Self, String> {
+    pub fn new(group: GroupSpec, defaults: GroupDefaults, options: ParseOptions) -> Result<Self, String> {
         if let Some(error) = group.source_tenants.iter().find_map(|tenant| TenantId::new(tenant).err()) {
             return Err(format!("group {}: source_tenants: {error}", group.name));
         }
@@ -154,7 +154,7 @@ impl Definition {
     }
 
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
-        let group = Group {
+        let group = GroupSpec {
             name: r.str("group")?.to_owned(),
             interval_ms: read_optional(r)?,
             query_offset_ms: read_optional(r)?,
@@ -219,7 +219,7 @@ fn read_rule(r: &mut ByteReader<'_>) -> Result<Rule, Malformed> {
 }
 
 /// Merges the labels of a rule over those of its group.
-pub(crate) fn labels_of(group: &Group, rule: &Rule) -> BTreeMap<String, String> {
+pub(crate) fn labels_of(group: &GroupSpec, rule: &Rule) -> BTreeMap<String, String> {
     let mut labels = group.labels.clone();
     labels.extend(rule.labels.clone());
     labels

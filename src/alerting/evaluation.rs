@@ -54,7 +54,7 @@ impl RuleQuerier for Queries {
     }
 }
 
-pub struct Evaluator {
+pub struct RuleEvaluator {
     pub querier: Arc<dyn RuleQuerier>,
     pub template_env: TemplateEnv,
     /// Measures evaluation durations.
@@ -86,7 +86,7 @@ impl RuleEvaluation<'_> {
     }
 }
 
-impl Evaluator {
+impl RuleEvaluator {
     /// Evaluates a step and returns the new states of its rules. On error the step must be retried.
     pub async fn step(
         &self,
@@ -380,7 +380,7 @@ fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, state
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alerting::definition::{GroupDefaults, Origin};
+    use crate::alerting::definition::{GroupDefaults, GroupOrigin};
     use crate::alerting::log::AlertLog;
     use crate::alerting::state::SlotGap;
     use crate::env::SystemClock;
@@ -455,7 +455,7 @@ mod tests {
         };
         let key = GroupKey {
             tenant: TenantId::new("t").unwrap(),
-            origin: Origin::File,
+            origin: GroupOrigin::File,
             namespace: "f".into(),
             name: "g".into(),
         };
@@ -470,7 +470,7 @@ mod tests {
                 group.position = Some(StepPosition { slot, step: 0 });
                 continue;
             }
-            let evaluator = Evaluator {
+            let evaluator = RuleEvaluator {
                 querier: Arc::new(StubQuerier(mark == '+')),
                 template_env: template_env.clone(),
                 clock: Arc::new(SystemClock::default()),

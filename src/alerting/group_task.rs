@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use super::client::Client;
 use super::command::{Decide, DecisionBase, SkipSlots};
 use super::definition::GroupKey;
-use super::evaluation::Evaluator;
+use super::evaluation::RuleEvaluator;
 use super::metrics::Metrics;
 use super::notify::Notifier;
 use super::state::{CommandRejection, RuleGroup, RuleState, StepPosition};
@@ -64,7 +64,7 @@ pub(crate) const PART_BYTES: usize = 1 << 20;
 /// The dependencies shared by all rule group tasks.
 pub struct RulerContext {
     pub client: Client,
-    pub evaluator: Arc<Evaluator>,
+    pub evaluator: Arc<RuleEvaluator>,
     pub writer: RuleResultWriter,
     pub notifier: Arc<Notifier>,
     /// Provides cluster time.

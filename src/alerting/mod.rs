@@ -44,7 +44,7 @@ mod tests;
 pub(crate) mod writer;
 
 pub(crate) use client::Client;
-pub(crate) use definition::{Definition, GroupKey, Origin};
+pub(crate) use definition::{Definition, GroupKey, GroupOrigin};
 pub(crate) use machine::{AlertingStateHandle, Machine};
 pub(crate) use metrics::Metrics;
 pub(crate) use ruler::Ruler;

@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use super::client::Client;
 use super::definition::GroupKey;
-use super::evaluation::Evaluator;
+use super::evaluation::RuleEvaluator;
 use super::metrics::Metrics;
 use super::relabel::{LabelMap, RelabelRule, relabel};
 use super::state::{Alert, RuleGroup};
@@ -108,7 +108,7 @@ struct TrackedAlert {
 
 pub struct Notifier {
     client: Client,
-    evaluator: Arc<Evaluator>,
+    evaluator: Arc<RuleEvaluator>,
     external_labels: BTreeMap<String, String>,
     external_url: String,
     relabel: Vec<RelabelRule>,
@@ -127,7 +127,7 @@ impl Notifier {
         client: Client,
         config: &Alerting,
         (external_labels, external_url): (BTreeMap<String, String>, String),
-        evaluator: Arc<Evaluator>,
+        evaluator: Arc<RuleEvaluator>,
         metrics: Metrics,
         connect: TransportFactory<'_>,
     ) -> Result<Self, String> {

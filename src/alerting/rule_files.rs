@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::client::Client;
 use super::command::{Command, SetFiles};
-use super::definition::{Definition, GroupDefaults, GroupKey, Origin};
+use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
 use super::metrics::Metrics;
 use crate::config::{Config, LiveConfig};
 use crate::error::{Error, Kind};
@@ -61,9 +61,9 @@ impl RuleFiles {
             let text = std::fs::read_to_string(&path).map_err(|e| e.to_string());
             let options = FileOptions { allows_mimir_fields: true, parse: self.parse, ..FileOptions::default() };
             let found = text.and_then(|text| read(&text, options)).and_then(|file| {
-                let group = |group: crate::rules::file::Group| {
+                let group = |group: crate::rules::file::GroupSpec| {
                     let (tenant, namespace) = (self.tenant.clone(), name.clone());
-                    let key = GroupKey { tenant, origin: Origin::File, namespace, name: group.name.clone() };
+                    let key = GroupKey { tenant, origin: GroupOrigin::File, namespace, name: group.name.clone() };
                     Ok((key, Definition::new(group, self.defaults, self.parse)?))
                 };
                 file.groups.into_iter().map(group).collect::<Result<Vec<_>, String>>()

@@ -9,7 +9,7 @@ use super::command::{
     AdoptGroup, Command, Decide, DecisionBase, DeleteGroups, EvictNode, RecordDelivery, RecordPulse, SetFiles,
     SetGroup, SkipSlots,
 };
-use super::definition::{Definition, GroupDefaults, GroupKey, Origin};
+use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
 use super::elections::ObserveReplica;
 use super::log::{AlertEvent, Delivery};
 use super::machine::{AlertingStateHandle, Machine};
@@ -61,7 +61,7 @@ impl Fixture {
 
     fn files(&mut self, file: &str, text: &str) {
         let groups = read(text, FileOptions::default()).unwrap().groups;
-        let group = |group: crate::rules::file::Group| {
+        let group = |group: crate::rules::file::GroupSpec| {
             (key(file, &group.name), Definition::new(group, DEFAULTS, ParseOptions::default()).unwrap())
         };
         let groups = groups.into_iter().map(group).collect();
@@ -86,7 +86,7 @@ impl Fixture {
 }
 
 fn key(file: &str, name: &str) -> GroupKey {
-    let (tenant, origin) = (TenantId::anonymous(), Origin::File);
+    let (tenant, origin) = (TenantId::anonymous(), GroupOrigin::File);
     GroupKey { tenant, origin, namespace: file.into(), name: name.into() }
 }
 
@@ -172,7 +172,7 @@ fn a_renamed_group_inherits_its_alerts() {
     let (mut fixture, file) = (Fixture::new(RULES), key("f", "g"));
     (0..2).for_each(|_| fixture.step(&file).unwrap());
     let group = fixture.shared.group(&file).unwrap();
-    let own = |name: &str| GroupKey { origin: Origin::Api, ..key("team", name) };
+    let own = |name: &str| GroupKey { origin: GroupOrigin::Api, ..key("team", name) };
     let set = |name: &str| SetGroup { key: own(name), definition: (*group.definition).clone() };
     fixture.run(&set("old")).unwrap();
     assert!(fixture.shared.group(&own("old")).unwrap().rules[2].alerts.is_empty(), "SetGroup inherits nothing");
@@ -322,7 +322,7 @@ fn entries_and_snapshots_of_released_nodes_are_read() {
     let (mut fixture, files) = (Fixture::new(RULES), key("f", "g"));
     (0..2).for_each(|_| fixture.step(&files).unwrap());
     let group = fixture.shared.group(&files).unwrap();
-    let own = GroupKey { origin: Origin::Api, namespace: "n".into(), ..files.clone() };
+    let own = GroupKey { origin: GroupOrigin::Api, namespace: "n".into(), ..files.clone() };
     fixture.run(&SetGroup { key: own.clone(), definition: (*group.definition).clone() }).unwrap();
     fixture.run(&SkipSlots { base: base(&files, &group), to: group.position.unwrap().slot + 30_000 }).unwrap();
     let deleted = DeleteGroups { tenant: own.tenant, namespace: Some("n".into()), name: None };

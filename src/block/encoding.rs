@@ -22,7 +22,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::types::ColumnPath;
 
-use super::schema::{Kind, VERSION, VERSION_KEY};
+use super::schema::{FileKind, VERSION, VERSION_KEY};
 
 /// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
@@ -46,7 +46,7 @@ pub(crate) fn new_arrow_file(schema: &Schema, properties: WriterProperties) -> R
 }
 
 /// Properties of a file of `kind` whose big columns are compressed at zstd `level`.
-pub(crate) fn properties(kind: Kind, level: i32) -> Result<WriterProperties> {
+pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties> {
     let zstd = Compression::ZSTD(ZstdLevel::try_new(level)?);
     let base = WriterProperties::builder()
         .set_created_by(format!("metrolith block {VERSION}"))
@@ -60,21 +60,21 @@ pub(crate) fn properties(kind: Kind, level: i32) -> Result<WriterProperties> {
         .set_dictionary_page_size_limit(UNLIMITED);
     let delta = |p: WriterPropertiesBuilder, column: &str| plain_scalar(p, column, Encoding::DELTA_BINARY_PACKED);
     let built = match kind {
-        Kind::Series => series_properties(base, zstd),
-        Kind::Timelines => {
+        FileKind::Series => series_properties(base, zstd),
+        FileKind::Timelines => {
             let p = delta(base, "timeline_id");
             list(p, "ts.list.element", zstd, Encoding::DELTA_BINARY_PACKED)
         }
-        Kind::Samples => {
+        FileKind::Samples => {
             let p = slice_properties(base, zstd);
             let p = list(p, "value_i.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
             let p = list(p, "value_f.list.element", zstd, Encoding::PLAIN);
             created(p, zstd)
         }
-        Kind::Histograms => {
+        FileKind::Histograms => {
             created(slice_properties(base, zstd), zstd).set_write_batch_size(64).set_data_page_row_count_limit(4)
         }
-        Kind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
+        FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
     };
     Ok(built.build())
 }

@@ -22,7 +22,7 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::page_index::offset_index::PageLocation;
 
-use super::schema::{Kind, VERSION, VERSION_KEY};
+use super::schema::{FileKind, VERSION, VERSION_KEY};
 use super::size_checks;
 use super::sparse::{self, SparseFile};
 use super::{Error, Result};
@@ -39,7 +39,7 @@ const BATCH_ROWS: usize = 1024;
 /// A file of a block in the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
-    pub kind: Kind,
+    pub kind: FileKind,
     pub path: Path,
     /// File size in bytes.
     pub size: u64,

@@ -17,7 +17,7 @@ use arrow_schema::{DataType, Field};
 use parquet::arrow::ArrowWriter;
 use parquet::errors::Result;
 
-use super::schema::{Kind, file_schema, histogram_fields, span_fields, timestamp};
+use super::schema::{FileKind, file_schema, histogram_fields, span_fields, timestamp};
 use super::slices::SliceRows;
 use crate::model::{Histogram, ResetHint, Span};
 
@@ -58,7 +58,7 @@ impl HistogramRows {
             list_of("element", Arc::new(structs(&self.histograms)?), rows.len.iter().map(|n| *n as usize), None)?,
             self.created_column()?,
         ];
-        let schema = Arc::new(file_schema(Kind::Histograms, &[]));
+        let schema = Arc::new(file_schema(FileKind::Histograms, &[]));
         file.write(&RecordBatch::try_new(schema, columns)?)?;
         file.flush()
     }

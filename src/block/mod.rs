@@ -7,7 +7,7 @@
 //! - *promoted label*: a label stored in its own column.
 //!
 //! *Flow:*
-//! 1. [`BlockWriter`] encodes series, pushed in block order, into one file per [`Kind`].
+//! 1. [`BlockWriter`] encodes series, pushed in block order, into one file per [`FileKind`].
 //! 2. [`BlockReader`] loads the series index and fetches only the pages that a selector needs.
 //! 3. [`PackedSeries`] decodes those pages when the query consumes the series.
 //!
@@ -55,8 +55,8 @@ pub use error::{Error, Result};
 pub use fetch::FileRef;
 pub use packed::PackedSeries;
 pub use reader::{BlockReader, BlockSeries};
-pub use schema::Kind;
-pub use select::Admit;
+pub use schema::FileKind;
+pub use select::AllocationCheck;
 pub use sizes::{ColumnSize, FileSizes};
 pub use sparse::PART_BYTES;
-pub use writer::{Block, BlockFile, BlockWriter, FileStats, SeriesInput, WriterOptions};
+pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput, WriterOptions};

@@ -24,8 +24,8 @@ use super::fetch::{FileRef, OpenFile, RowSet};
 use super::index::SeriesIndex;
 use super::packed::{PackedSelection, PackedSeries};
 use super::rows_file::RowsFile;
-use super::schema::{Kind, TENANT_KEY};
-use super::select::{Admit, fetch_rows};
+use super::schema::{FileKind, TENANT_KEY};
+use super::select::{AllocationCheck, fetch_rows};
 use super::series::{SeriesBatch, read_map};
 use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, Sight, TimeRange};
 
@@ -61,17 +61,17 @@ impl BlockReader {
             None => Ok(None),
         };
         let index = async {
-            match of(Kind::Series) {
+            match of(FileKind::Series) {
                 Some(file) => read_index(Arc::clone(&store), file).await,
                 None => Ok(SeriesIndex::default()),
             }
         };
         let (index, timelines, samples, histograms, exemplars) = futures::try_join!(
             index,
-            open_file(Kind::Timelines),
-            rows(Kind::Samples),
-            rows(Kind::Histograms),
-            open_file(Kind::Exemplars)
+            open_file(FileKind::Timelines),
+            rows(FileKind::Samples),
+            rows(FileKind::Histograms),
+            open_file(FileKind::Exemplars)
         )?;
         Ok(Self { index, timelines, samples, histograms, exemplars })
     }
@@ -96,7 +96,7 @@ impl BlockReader {
         &self,
         matchers: &[Matcher],
         sight: impl Into<Sight>,
-        admit: &Admit<'_>,
+        admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         self.select_hashes(matchers, sight.into(), |_| true, admit).await
     }
@@ -107,7 +107,7 @@ impl BlockReader {
         matchers: &[Matcher],
         sight: Sight,
         wanted: impl Fn(u64) -> bool,
-        admit: &Admit<'_>,
+        admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         let mut rows = self.index.matching(matchers, sight.range);
         rows.retain(|row| wanted(self.index.hash(*row)));
@@ -203,14 +203,15 @@ impl BlockReader {
         &self,
         wanted: &[u32],
         sight: Sight,
-        admit: &Admit<'_>,
+        admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
         let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
             Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, sight, admit).await.map(Some),
             None => Ok(None),
         };
-        let files = [pack(&self.samples, Kind::Samples).await?, pack(&self.histograms, Kind::Histograms).await?];
+        let files =
+            [pack(&self.samples, FileKind::Samples).await?, pack(&self.histograms, FileKind::Histograms).await?];
         let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), sight.range);
         Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
     }

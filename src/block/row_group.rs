@@ -18,7 +18,7 @@ use super::decimal::Decimal;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
 use super::pages::{ListColumn, ListKind, RowValues};
-use super::schema::Kind;
+use super::schema::FileKind;
 use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
 use super::{Result, histograms};
@@ -92,12 +92,12 @@ impl DecodeTarget<'_> {
 }
 
 impl RowGroupPlan {
-    pub(crate) fn new(file: &OpenFile, group: usize, kind: Kind, hits: Vec<RowHit>) -> Self {
+    pub(crate) fn new(file: &OpenFile, group: usize, kind: FileKind, hits: Vec<RowHit>) -> Self {
         let which = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
             hits.iter().enumerate().filter(|(_, h)| keep(h)).map(|(i, _)| i).collect()
         };
         let mut columns = match kind {
-            Kind::Histograms => vec![("histogram", which(&|_| true))],
+            FileKind::Histograms => vec![("histogram", which(&|_| true))],
             _ => vec![("value_i", which(&|h| h.decimal.is_some())), ("value_f", which(&|h| h.decimal.is_none()))],
         };
         if has_created(file, group) {

@@ -7,7 +7,7 @@ use object_store::ObjectStore;
 use super::Result;
 use super::directory::{HISTOGRAM_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
 use super::fetch::{FileRef, OpenFile, RowSet};
-use super::schema::Kind;
+use super::schema::FileKind;
 
 /// A samples or histograms file, which has one row per series and slice.
 pub(crate) struct RowsFile {
@@ -18,7 +18,7 @@ pub(crate) struct RowsFile {
 
 impl RowsFile {
     pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
-        let columns = if file.kind == Kind::Samples { &SAMPLE_COLUMNS[..] } else { &HISTOGRAM_COLUMNS[..] };
+        let columns = if file.kind == FileKind::Samples { &SAMPLE_COLUMNS[..] } else { &HISTOGRAM_COLUMNS[..] };
         let file = OpenFile::open(store, file).await?;
         let directories = (0..file.footer().num_row_groups()).map(|_| OnceLock::new()).collect();
         Ok(Self { file, directories, columns })

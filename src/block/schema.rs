@@ -51,7 +51,7 @@ pub const DEFAULT_PROMOTED: [&str; 20] = [
 
 /// Kind of a block file; the value of the partition column `kind`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FileKind {
     /// A row per series: its labels.
     Series,
     /// A row per distinct list of timestamps.
@@ -64,7 +64,7 @@ pub enum Kind {
     Exemplars,
 }
 
-impl Kind {
+impl FileKind {
     /// All kinds, in the order in which a block lists its files.
     pub const ALL: [Self; 5] = [Self::Series, Self::Timelines, Self::Samples, Self::Histograms, Self::Exemplars];
 
@@ -79,13 +79,13 @@ impl Kind {
         }
     }
 
-    /// The inverse of [`Kind::as_str`].
+    /// The inverse of [`FileKind::as_str`].
     pub fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|k| k.as_str() == word)
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FileKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
     }
@@ -150,7 +150,7 @@ pub(crate) fn label_map() -> DataType {
 }
 
 /// Columns of a file of `kind`, in the order in which they are stored.
-pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
+pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
     let required = |name: &str, t: DataType| Field::new(name, t, false);
     let optional = |name: &str, t: DataType| Field::new(name, t, true);
     let mut fields = vec![required("block", DataType::Utf8)];
@@ -164,7 +164,7 @@ pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
         ]
     };
     match kind {
-        Kind::Series => {
+        FileKind::Series => {
             fields.push(required("series_id", DataType::Int32));
             fields.push(optional("series_hash", DataType::Int64));
             fields.push(required("min_ts", timestamp()));
@@ -173,11 +173,11 @@ pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
             fields.extend(promoted.iter().map(|name| optional(&promoted_column(name), DataType::Utf8)));
             fields.push(required("labels", label_map()));
         }
-        Kind::Timelines => {
+        FileKind::Timelines => {
             fields.push(required("timeline_id", DataType::Int32));
             fields.push(required("ts", list(timestamp(), false)));
         }
-        Kind::Samples => {
+        FileKind::Samples => {
             fields.extend(slice());
             fields.push(optional("scale", DataType::Int8));
             fields.push(optional("mul", DataType::Int64));
@@ -185,12 +185,12 @@ pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
             fields.push(optional("value_f", list(DataType::Float64, true)));
             fields.push(optional("created", list(timestamp(), true)));
         }
-        Kind::Histograms => {
+        FileKind::Histograms => {
             fields.extend(slice());
             fields.push(required("histogram", list(DataType::Struct(histogram_fields()), false)));
             fields.push(optional("created", list(timestamp(), true)));
         }
-        Kind::Exemplars => {
+        FileKind::Exemplars => {
             fields.push(required("series_id", DataType::Int32));
             fields.push(required("exemplar_ts", timestamp()));
             fields.push(required("exemplar_value", DataType::Float64));
@@ -203,7 +203,7 @@ pub fn file_schema(kind: Kind, promoted: &[Arc<str>]) -> Schema {
 /// The union of the columns of all kinds, without the partition columns.
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
-    for kind in Kind::ALL {
+    for kind in FileKind::ALL {
         for field in file_schema(kind, promoted).fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {
                 fields.push(field.as_ref().clone().with_nullable(true));
@@ -263,11 +263,11 @@ mod tests {
         let promoted: Vec<Arc<str>> = DEFAULT_PROMOTED.map(Arc::from).to_vec();
         check_promoted(&promoted).unwrap();
         let union = union_schema(&promoted);
-        for kind in Kind::ALL {
+        for kind in FileKind::ALL {
             for field in file_schema(kind, &promoted).fields() {
                 assert_eq!(union.field_with_name(field.name()).unwrap().data_type(), field.data_type(), "{field}");
             }
-            assert_eq!(Kind::parse(kind.as_str()), Some(kind));
+            assert_eq!(FileKind::parse(kind.as_str()), Some(kind));
         }
         let json: Value = serde_json::from_str(&delta_schema_json(&promoted)).unwrap();
         assert_eq!(json["fields"].as_array().unwrap().len(), union.fields().len() + PARTITION_COLUMNS.len());

@@ -16,23 +16,23 @@ use super::fetch::OpenFile;
 use super::packed::PackedFile;
 use super::row_group::RowGroupPlan;
 use super::rows_file::RowsFile;
-use super::schema::Kind;
+use super::schema::FileKind;
 use super::timeline_view::read_timelines;
 use crate::model::{Sight, TimeRange};
 
 /// A callback that receives the number of bytes about to be allocated and may reject them.
-pub type Admit<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
+pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 
 /// Fetches the pages and timelines of the `wanted` series (ascending row numbers) from one file.
 pub(super) async fn fetch_rows(
     rows: &Arc<RowsFile>,
     timelines: Option<&OpenFile>,
-    kind: Kind,
+    kind: FileKind,
     wanted: &[u32],
     mut sight: Sight,
-    admit: &Admit<'_>,
+    admit: &AllocationCheck<'_>,
 ) -> Result<PackedFile> {
-    if kind == Kind::Histograms {
+    if kind == FileKind::Histograms {
         // A counter reset hint refers to the preceding histogram, so none may be skipped.
         sight.windows = None;
     }

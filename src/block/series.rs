@@ -16,7 +16,7 @@ use parquet::errors::Result;
 use parquet::file::metadata::KeyValue;
 
 use super::encoding;
-use super::schema::{Kind, TENANT_KEY, file_schema, promoted_column};
+use super::schema::{FileKind, TENANT_KEY, file_schema, promoted_column};
 use crate::model::{Labels, METRIC_NAME, TenantId};
 
 /// Rows per record batch passed to the encoder.
@@ -27,7 +27,7 @@ const ROW_GROUP_ROWS: usize = 1 << 18;
 
 /// One row of the file.
 #[derive(Debug, Clone)]
-pub(crate) struct SeriesRow {
+pub(crate) struct SeriesFileRow {
     pub(crate) labels: Labels,
     pub(crate) hash: u64,
     pub(crate) min_ts: i64,
@@ -35,30 +35,30 @@ pub(crate) struct SeriesRow {
 }
 
 /// Maps the name of a promoted label to its index.
-type Promoted<'a> = HashMap<&'a str, usize>;
+type PromotedColumns<'a> = HashMap<&'a str, usize>;
 
 /// Encodes the series file. Unused promoted labels get no column, since a missing column reads as null.
 ///
 /// If `tenant` is given, the hash column is omitted and the tenant's name is stored in the file's metadata instead.
 pub(crate) fn encode(
-    rows: &[SeriesRow],
+    rows: &[SeriesFileRow],
     block: &str,
     tenant: Option<&TenantId>,
     promoted: &[Arc<str>],
     level: i32,
 ) -> Result<Vec<u8>> {
-    let all: Promoted<'_> = promoted.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
+    let all: PromotedColumns<'_> = promoted.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
     let mut used = vec![false; promoted.len()];
     for at in rows.iter().flat_map(|r| r.labels.iter()).filter_map(|(name, _)| all.get(name)) {
         used[*at] = true;
     }
     let names: Vec<Arc<str>> =
         promoted.iter().zip(&used).filter(|(_, used)| **used).map(|(n, _)| Arc::clone(n)).collect();
-    let promoted: Promoted<'_> = names.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
-    let fields = file_schema(Kind::Series, &names).fields;
+    let promoted: PromotedColumns<'_> = names.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
+    let fields = file_schema(FileKind::Series, &names).fields;
     let stored = |name: &str| tenant.is_none() || name != "series_hash";
     let schema = Arc::new(Schema::new(fields.iter().filter(|f| stored(f.name())).cloned().collect::<Vec<_>>()));
-    let mut file = encoding::new_arrow_file(&schema, encoding::properties(Kind::Series, level)?)?;
+    let mut file = encoding::new_arrow_file(&schema, encoding::properties(FileKind::Series, level)?)?;
     if let Some(tenant) = tenant {
         file.append_key_value_metadata(KeyValue::new(TENANT_KEY.to_owned(), tenant.to_string()));
     }
@@ -76,9 +76,15 @@ pub(crate) fn encode(
     file.into_inner()
 }
 
-fn columns(rows: &[SeriesRow], first: usize, block: &str, hashes: bool, promoted: &Promoted<'_>) -> Vec<ArrayRef> {
+fn columns(
+    rows: &[SeriesFileRow],
+    first: usize,
+    block: &str,
+    hashes: bool,
+    promoted: &PromotedColumns<'_>,
+) -> Vec<ArrayRef> {
     let ids = first as i32..(first + rows.len()) as i32;
-    let times = |of: fn(&SeriesRow) -> i64| {
+    let times = |of: fn(&SeriesFileRow) -> i64| {
         TimestampMillisecondArray::from_iter_values(rows.iter().map(of)).with_timezone("UTC")
     };
     let mut values: Vec<Vec<Option<&str>>> = vec![vec![None; rows.len()]; promoted.len()];

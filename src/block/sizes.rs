@@ -10,13 +10,13 @@ use object_store::ObjectStore;
 
 use super::fetch::FileRef;
 use super::fetch::OpenFile;
-use super::schema::Kind;
+use super::schema::FileKind;
 use super::{Error, Result};
 
 /// The size breakdown of one block file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSizes {
-    pub kind: Kind,
+    pub kind: FileKind,
     pub bytes: u64,
     pub rows: u64,
     pub row_groups: usize,

@@ -43,7 +43,7 @@ fn floats(values: &[f64]) -> Columns {
     c
 }
 
-fn write(options: WriterOptions, series: &[Series]) -> Block {
+fn write(options: WriterOptions, series: &[Series]) -> EncodedBlock {
     let mut writer = BlockWriter::new(options).unwrap();
     for (i, s) in series.iter().enumerate() {
         let input = SeriesInput { labels: &s.labels, hash: hash(i), samples: &s.samples, exemplars: &s.exemplars };
@@ -56,7 +56,7 @@ fn hash(i: usize) -> u64 {
     (i as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-async fn put(block: &Block) -> (Arc<dyn ObjectStore>, Vec<FileRef>) {
+async fn put(block: &EncodedBlock) -> (Arc<dyn ObjectStore>, Vec<FileRef>) {
     let store = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for file in &block.files {
@@ -67,7 +67,7 @@ async fn put(block: &Block) -> (Arc<dyn ObjectStore>, Vec<FileRef>) {
     (store, files)
 }
 
-async fn open(block: &Block) -> BlockReader {
+async fn open(block: &EncodedBlock) -> BlockReader {
     let (store, files) = put(block).await;
     BlockReader::open(store, files).await.unwrap()
 }
@@ -191,7 +191,7 @@ fn everything_comes_back_bit_for_bit() {
 
 #[test]
 fn equal_input_gives_equal_bytes() {
-    let files = |b: Block| b.files.into_iter().map(|f| f.bytes).collect::<Vec<_>>();
+    let files = |b: EncodedBlock| b.files.into_iter().map(|f| f.bytes).collect::<Vec<_>>();
     assert_eq!(files(write(options(), &sample_set())), files(write(options(), &sample_set())));
 }
 
@@ -234,12 +234,12 @@ fn statistics_hold_minimum_and_maximum() {
     let block = write(options(), &sample_set());
     let stats = |kind| &block.files.iter().find(|f| f.kind == kind).unwrap().stats;
     assert_eq!((block.series, block.min_ts, block.max_ts), (9, START, START + 9 * HOUR));
-    assert_eq!(stats(Kind::Samples).samples + stats(Kind::Histograms).samples, block.samples);
-    assert_eq!(stats(Kind::Samples).metric, Some((String::new(), "e".into())));
-    assert_eq!(stats(Kind::Histograms).metric, Some(("c".into(), "c".into())));
-    assert_eq!((stats(Kind::Samples).min_ts, stats(Kind::Samples).max_ts), (START, START + 9 * HOUR));
+    assert_eq!(stats(FileKind::Samples).samples + stats(FileKind::Histograms).samples, block.samples);
+    assert_eq!(stats(FileKind::Samples).metric, Some((String::new(), "e".into())));
+    assert_eq!(stats(FileKind::Histograms).metric, Some(("c".into(), "c".into())));
+    assert_eq!((stats(FileKind::Samples).min_ts, stats(FileKind::Samples).max_ts), (START, START + 9 * HOUR));
     let hashes: Vec<i64> = (0..9).map(|i| hash(i) as i64).collect();
-    assert_eq!(stats(Kind::Series).series_hash, hashes.iter().min().copied().zip(hashes.iter().max().copied()));
+    assert_eq!(stats(FileKind::Series).series_hash, hashes.iter().min().copied().zip(hashes.iter().max().copied()));
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn broken_files_are_corrupt_and_never_panic() {
 #[test]
 fn refuses_forged_sizes_before_they_are_allocated() {
     let block = write(options(), &sample_set());
-    let at = block.files.iter().position(|f| f.kind == Kind::Samples).unwrap();
+    let at = block.files.iter().position(|f| f.kind == FileKind::Samples).unwrap();
     let bytes = block.files[at].bytes.clone();
     let metadata = ParquetMetaDataReader::new().parse_and_finish(&bytes).unwrap();
     let column = metadata.row_group(0).columns().iter().find(|c| c.column_path().string().starts_with("value_f"));

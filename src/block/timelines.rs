@@ -12,7 +12,7 @@ use parquet::data_type::{ByteArray, ByteArrayType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
 use super::encoding::{self, Levels};
-use super::schema::{Kind, file_schema};
+use super::schema::{FileKind, file_schema};
 
 /// Timelines per page. A query often needs only one, but eight neighbours compress better.
 const PAGE_ROWS: usize = 8;
@@ -62,8 +62,8 @@ impl Timelines {
 
     /// Encodes the timelines file.
     pub(crate) fn encode(&self, block: &ByteArray, level: i32) -> Result<Vec<u8>> {
-        let schema = file_schema(Kind::Timelines, &[]);
-        let mut file = encoding::new_file(&schema, encoding::properties(Kind::Timelines, level)?)?;
+        let schema = file_schema(FileKind::Timelines, &[]);
+        let mut file = encoding::new_file(&schema, encoding::properties(FileKind::Timelines, level)?)?;
         let mut group = file.next_row_group()?;
         encoding::write_scalar::<ByteArrayType>(&mut group, &vec![block.clone(); self.len()], None)?;
         let ids: Vec<i32> = (0..self.len() as i32).collect();

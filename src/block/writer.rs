@@ -26,8 +26,8 @@ use super::encoding::{self, File};
 use super::histograms::HistogramRows;
 use super::order::Key;
 use super::samples::SampleRows;
-use super::schema::{DEFAULT_PROMOTED, Kind, check_promoted, file_schema};
-use super::series::{self, SeriesRow};
+use super::schema::{DEFAULT_PROMOTED, FileKind, check_promoted, file_schema};
+use super::series::{self, SeriesFileRow};
 use super::slices;
 use super::timelines::Timelines;
 use super::{Error, Result};
@@ -115,7 +115,7 @@ pub struct SeriesInput<'a> {
 
 /// Smallest and largest values in a file, for the catalog.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct FileStats {
+pub struct FileBounds {
     /// First timestamp, in milliseconds.
     pub min_ts: i64,
     /// Last timestamp, in milliseconds.
@@ -130,20 +130,20 @@ pub struct FileStats {
 
 /// One file of a block.
 #[derive(Debug, Clone)]
-pub struct BlockFile {
-    pub kind: Kind,
+pub struct EncodedFile {
+    pub kind: FileKind,
     /// The Parquet file.
     pub bytes: Bytes,
     pub rows: u64,
-    pub stats: FileStats,
+    pub stats: FileBounds,
 }
 
 /// A finished block; kinds without a row have no file.
 #[derive(Debug, Clone)]
-pub struct Block {
+pub struct EncodedBlock {
     pub name: BlockName,
-    /// The files, in the order of [`Kind::ALL`].
-    pub files: Vec<BlockFile>,
+    /// The files, in the order of [`FileKind::ALL`].
+    pub files: Vec<EncodedFile>,
     /// First timestamp, in milliseconds.
     pub min_ts: i64,
     /// Last timestamp, in milliseconds.
@@ -153,7 +153,7 @@ pub struct Block {
     pub samples: u64,
 }
 
-impl Block {
+impl EncodedBlock {
     /// Returns the block's name in the bucket, which includes a hash of its content.
     pub fn stored_name(&self) -> BlockName {
         let mut hash = xxhash_rust::xxh3::Xxh3::new();
@@ -166,12 +166,12 @@ impl Block {
 struct FileInProgress<F> {
     file: F,
     rows: u64,
-    stats: FileStats,
+    stats: FileBounds,
 }
 
 impl<F> FileInProgress<F> {
     fn new(file: F) -> Self {
-        Self { file, rows: 0, stats: FileStats { min_ts: i64::MAX, max_ts: i64::MIN, ..FileStats::default() } }
+        Self { file, rows: 0, stats: FileBounds { min_ts: i64::MAX, max_ts: i64::MIN, ..FileBounds::default() } }
     }
 
     fn count(&mut self, rows: &slices::SliceRows) -> std::result::Result<(), ParquetError> {
@@ -197,7 +197,7 @@ impl<F> FileInProgress<F> {
 pub struct BlockWriter {
     options: WriterOptions,
     name: ByteArray,
-    series: Vec<SeriesRow>,
+    series: Vec<SeriesFileRow>,
     /// First series of the current row groups.
     group_from: usize,
     group_values: usize,
@@ -243,7 +243,7 @@ impl BlockWriter {
         }
         let times = input.samples.timestamps.iter().copied().chain(input.exemplars.iter().map(|e| e.t));
         let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
-        self.series.push(SeriesRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts });
+        self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts });
         self.exemplars.extend(input.exemplars.iter().map(|e| (id, e.clone())));
         if input.samples.histograms.is_empty() {
             self.push_floats(id, input.samples);
@@ -332,8 +332,11 @@ impl BlockWriter {
             let open = match &mut self.samples {
                 Some(open) => open,
                 none => {
-                    let properties = encoding::properties(Kind::Samples, self.options.level)?;
-                    none.insert(FileInProgress::new(encoding::new_file(&file_schema(Kind::Samples, &[]), properties)?))
+                    let properties = encoding::properties(FileKind::Samples, self.options.level)?;
+                    none.insert(FileInProgress::new(encoding::new_file(
+                        &file_schema(FileKind::Samples, &[]),
+                        properties,
+                    )?))
                 }
             };
             rows.write(&mut open.file, &self.name, self.options.page_rows)?;
@@ -343,9 +346,9 @@ impl BlockWriter {
             let open = match &mut self.histograms {
                 Some(open) => open,
                 none => {
-                    let properties = encoding::properties(Kind::Histograms, self.options.level)?;
+                    let properties = encoding::properties(FileKind::Histograms, self.options.level)?;
                     none.insert(FileInProgress::new(encoding::new_arrow_file(
-                        &file_schema(Kind::Histograms, &[]),
+                        &file_schema(FileKind::Histograms, &[]),
                         properties,
                     )?))
                 }
@@ -361,13 +364,13 @@ impl BlockWriter {
     }
 
     /// Writes the remaining rows and returns the encoded files.
-    pub fn finish(mut self) -> Result<Block> {
+    pub fn finish(mut self) -> Result<EncodedBlock> {
         self.flush_row_groups()?;
         let name = self.options.block.clone();
         self.try_finish().map_err(|source| Error::Encode { block: name.to_string(), source })
     }
 
-    fn try_finish(mut self) -> std::result::Result<Block, ParquetError> {
+    fn try_finish(mut self) -> std::result::Result<EncodedBlock, ParquetError> {
         let min_ts = self.series.iter().map(|s| s.min_ts).min().unwrap_or(0);
         let max_ts = self.series.iter().map(|s| s.max_ts).max().unwrap_or(0);
         let mut files = Vec::new();
@@ -377,36 +380,36 @@ impl BlockWriter {
         if self.timelines.len() > 0 {
             let bytes = self.timelines.encode(&self.name, self.options.level)?.into();
             let (lo, hi) = self.timelines.bounds();
-            let stats = FileStats { min_ts: lo, max_ts: hi, ..FileStats::default() };
-            files.push(BlockFile { kind: Kind::Timelines, bytes, rows: self.timelines.len() as u64, stats });
+            let stats = FileBounds { min_ts: lo, max_ts: hi, ..FileBounds::default() };
+            files.push(EncodedFile { kind: FileKind::Timelines, bytes, rows: self.timelines.len() as u64, stats });
         }
         let mut samples = 0;
         if let Some(FileInProgress { file, rows, stats }) = self.samples.take() {
             samples += stats.samples;
-            files.push(BlockFile { kind: Kind::Samples, bytes: file.into_inner()?.into(), rows, stats });
+            files.push(EncodedFile { kind: FileKind::Samples, bytes: file.into_inner()?.into(), rows, stats });
         }
         if let Some(FileInProgress { file, rows, stats }) = self.histograms.take() {
             samples += stats.samples;
-            files.push(BlockFile { kind: Kind::Histograms, bytes: file.into_inner()?.into(), rows, stats });
+            files.push(EncodedFile { kind: FileKind::Histograms, bytes: file.into_inner()?.into(), rows, stats });
         }
         if !self.exemplars.is_empty() {
             files.push(self.exemplar_file()?);
         }
-        Ok(Block { name: self.options.block, files, min_ts, max_ts, series: self.series.len() as u64, samples })
+        Ok(EncodedBlock { name: self.options.block, files, min_ts, max_ts, series: self.series.len() as u64, samples })
     }
 
-    fn series_file(&self, min_ts: i64, max_ts: i64) -> std::result::Result<BlockFile, ParquetError> {
+    fn series_file(&self, min_ts: i64, max_ts: i64) -> std::result::Result<EncodedFile, ParquetError> {
         let o = &self.options;
         let bytes = series::encode(&self.series, &o.block.0, o.tenant.as_ref(), &o.promoted, o.series_level)?.into();
         let metrics = (self.series.first(), self.series.last());
         let metric =
             metrics.0.zip(metrics.1).map(|(a, b)| (a.labels.metric().to_owned(), b.labels.metric().to_owned()));
         let hashes = || self.series.iter().map(|s| s.hash as i64);
-        let stats = FileStats { min_ts, max_ts, metric, series_hash: hashes().min().zip(hashes().max()), samples: 0 };
-        Ok(BlockFile { kind: Kind::Series, bytes, rows: self.series.len() as u64, stats })
+        let stats = FileBounds { min_ts, max_ts, metric, series_hash: hashes().min().zip(hashes().max()), samples: 0 };
+        Ok(EncodedFile { kind: FileKind::Series, bytes, rows: self.series.len() as u64, stats })
     }
 
-    fn exemplar_file(&self) -> std::result::Result<BlockFile, ParquetError> {
+    fn exemplar_file(&self) -> std::result::Result<EncodedFile, ParquetError> {
         let all = &self.exemplars;
         let times = TimestampMillisecondArray::from_iter_values(all.iter().map(|(_, e)| e.t)).with_timezone("UTC");
         let columns: Vec<ArrayRef> = vec![
@@ -416,15 +419,16 @@ impl BlockWriter {
             Arc::new(Float64Array::from_iter_values(all.iter().map(|(_, e)| e.value))),
             series::label_map(all.iter().map(|(_, e)| e.labels.iter())),
         ];
-        let schema = Arc::new(file_schema(Kind::Exemplars, &[]));
-        let mut file = encoding::new_arrow_file(&schema, encoding::properties(Kind::Exemplars, self.options.level)?)?;
+        let schema = Arc::new(file_schema(FileKind::Exemplars, &[]));
+        let mut file =
+            encoding::new_arrow_file(&schema, encoding::properties(FileKind::Exemplars, self.options.level)?)?;
         file.write(&RecordBatch::try_new(schema, columns)?)?;
         let times = || all.iter().map(|(_, e)| e.t);
-        let stats = FileStats {
+        let stats = FileBounds {
             min_ts: times().min().unwrap_or(0),
             max_ts: times().max().unwrap_or(0),
-            ..FileStats::default()
+            ..FileBounds::default()
         };
-        Ok(BlockFile { kind: Kind::Exemplars, bytes: file.into_inner()?.into(), rows: all.len() as u64, stats })
+        Ok(EncodedFile { kind: FileKind::Exemplars, bytes: file.into_inner()?.into(), rows: all.len() as u64, stats })
     }
 }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use super::columns::printable;
 use super::server;
 use crate::env::{Clock, SystemClock};
-use crate::ingest::decode::Protocol;
+use crate::ingest::decode::WriteProtocol;
 use crate::model::time::parse_duration_ms;
 use ack_log::AckLog;
 use sender::LoadRun;
@@ -217,7 +217,7 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<LoadRun> {
         urls: write_urls(&args.url)?,
         url_index: AtomicUsize::new(0),
         tenant: args.tenant.clone(),
-        protocol: if args.protocol == 2 { Protocol::V2 } else { Protocol::V1 },
+        protocol: if args.protocol == 2 { WriteProtocol::V2 } else { WriteProtocol::V1 },
         workload: Workload::new(args.seed),
         series: args.series,
         batch: args.batch,

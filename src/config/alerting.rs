@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 
-use super::value::Value;
+use super::value::SettingValue;
 use crate::model::regexp::Pattern;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use super::value::Value;
+use super::value::SettingValue;
 use super::{ByteSize, LoadedConfig};
 
 /// Percentage of the limit available to all memory settings. The rest is for threads, connections and the allocator.

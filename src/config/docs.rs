@@ -4,7 +4,7 @@
 
 use std::fmt::Write;
 
-use super::section::Section;
+use super::section::SettingsSection;
 use super::{Config, flag_name};
 
 const HEAD: &str = "\

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* what the features do (`promql`).
 
-use super::value::{LIST_SEPARATOR, Value};
+use super::value::{LIST_SEPARATOR, SettingValue};
 
 /// An optional PromQL feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Features {
     }
 }
 
-impl Value for Features {
+impl SettingValue for Features {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let mut features = Self::default();
         for name in text.split([',', LIST_SEPARATOR]).map(str::trim).filter(|name| !name.is_empty()) {

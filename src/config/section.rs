@@ -3,7 +3,7 @@
 //! *Invariants:* each setting is defined once, with its default, range and documentation. Flags, YAML keys, checks and
 //! `docs/configuration.md` are derived from that definition.
 
-use super::value::Value;
+use super::value::SettingValue;
 
 /// One setting, as passed to a visitor.
 pub(crate) struct Setting<'a> {
@@ -11,7 +11,7 @@ pub(crate) struct Setting<'a> {
     pub key: String,
     /// The setting's doc comment.
     pub doc: &'static str,
-    pub value: &'a mut dyn Value,
+    pub value: &'a mut dyn SettingValue,
     /// The allowed minimum and maximum, formatted.
     pub bound: Option<(String, String)>,
     /// Whether the current value is in range.
@@ -19,7 +19,7 @@ pub(crate) struct Setting<'a> {
 }
 
 /// A struct of settings.
-pub(crate) trait Section {
+pub(crate) trait SettingsSection {
     /// Calls `each` for every setting, in definition order; keys begin with `prefix`.
     fn visit(&mut self, prefix: &str, each: &mut dyn FnMut(Setting<'_>));
     /// Calls `each` with the key and documentation of every nested section.
@@ -54,7 +54,7 @@ macro_rules! section {
             }
         }
 
-        impl $crate::config::section::Section for $name {
+        impl $crate::config::section::SettingsSection for $name {
             fn visit(&mut self, prefix: &str, each: &mut dyn FnMut($crate::config::section::Setting<'_>)) {
                 $(
                     #[allow(unused_mut, unused_assignments)]
@@ -63,8 +63,8 @@ macro_rules! section {
                         let (least, most): ($ty, $ty) = ($least, $most);
                         inside = (&least..=&most).contains(&&self.$field);
                         bound = Some((
-                            $crate::config::value::Value::show(&least),
-                            $crate::config::value::Value::show(&most),
+                            $crate::config::value::SettingValue::show(&least),
+                            $crate::config::value::SettingValue::show(&most),
                         ));
                     )?
                     each($crate::config::section::Setting {
@@ -76,7 +76,7 @@ macro_rules! section {
                     });
                 )*
                 $($(
-                    $crate::config::section::Section::visit(
+                    $crate::config::section::SettingsSection::visit(
                         &mut self.$sub,
                         &format!("{prefix}{}.", stringify!($sub)),
                         each,

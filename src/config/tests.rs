@@ -1,6 +1,6 @@
 //! Tests of files, flags, ranges and error messages.
 
-use super::value::Value;
+use super::value::SettingValue;
 use super::*;
 
 const NO_VARIABLES: Variables<'_> = &|_| None;

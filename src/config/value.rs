@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 use crate::model::time::{format_duration_ms, parse_duration_ms};
 
 /// A type a setting may have.
-pub(crate) trait Value {
+pub(crate) trait SettingValue {
     /// Parses `text` and replaces the value. The error describes the expected syntax.
     fn set(&mut self, text: &str) -> Result<(), String>;
     /// The value as it would be written in a file.
@@ -61,7 +61,7 @@ impl fmt::Debug for ByteSize {
     }
 }
 
-impl Value for ByteSize {
+impl SettingValue for ByteSize {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let invalid = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
         let (number, shift) =
@@ -80,7 +80,7 @@ impl Value for ByteSize {
     }
 }
 
-impl Value for Duration {
+impl SettingValue for Duration {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let ms =
             parse_duration_ms(text).map_err(|_| format!("expected a duration such as 15s or 1h30m, got {text:?}"))?;
@@ -99,7 +99,7 @@ impl Value for Duration {
 
 macro_rules! parsed {
     ($($ty:ty: $kind:literal, $expected:literal;)*) => {$(
-        impl Value for $ty {
+        impl SettingValue for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
                 *self = text.parse().map_err(|_| format!(concat!("expected ", $expected, ", got {:?}"), text))?;
                 Ok(())
@@ -123,7 +123,7 @@ parsed! {
 
 macro_rules! whole {
     ($($ty:ty)*) => {$(
-        impl Value for $ty {
+        impl SettingValue for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
                 // YAML generators write three million as 3e+06.
                 let whole = || text.replace('_', "").parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
@@ -145,7 +145,7 @@ macro_rules! whole {
 
 whole! { u32 u64 usize }
 
-impl Value for bool {
+impl SettingValue for bool {
     fn set(&mut self, text: &str) -> Result<(), String> {
         *self = text.to_ascii_lowercase().parse().map_err(|_| format!("expected true or false, got {text:?}"))?;
         Ok(())
@@ -160,7 +160,7 @@ impl Value for bool {
     }
 }
 
-impl Value for SocketAddr {
+impl SettingValue for SocketAddr {
     fn set(&mut self, text: &str) -> Result<(), String> {
         // By convention, `:port` listens on all addresses.
         let host = text.strip_prefix("localhost:").map(|port| (Ipv4Addr::LOCALHOST, port));
@@ -198,7 +198,7 @@ impl Default for LogLevel {
     }
 }
 
-impl Value for LogLevel {
+impl SettingValue for LogLevel {
     fn set(&mut self, text: &str) -> Result<(), String> {
         // The log library would read an empty filter as "errors only".
         let text = if text.trim().is_empty() { "info" } else { text };
@@ -228,7 +228,7 @@ fn is_mistyped_level(text: &str) -> bool {
     is_word && text.trim().parse::<LevelFilter>().is_err() && text != env!("CARGO_PKG_NAME")
 }
 
-impl Value for PathBuf {
+impl SettingValue for PathBuf {
     fn set(&mut self, text: &str) -> Result<(), String> {
         if text.is_empty() {
             return Err("expected a path, got nothing".into());
@@ -253,7 +253,7 @@ pub struct StringList(pub Vec<String>);
 /// Separator for the items of a YAML list, which may contain commas.
 pub(super) const LIST_SEPARATOR: char = '\n';
 
-impl Value for StringList {
+impl SettingValue for StringList {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let separator = if text.contains(LIST_SEPARATOR) { LIST_SEPARATOR } else { ',' };
         let texts = text.split(separator).map(str::trim).filter(|text| !text.is_empty());
@@ -277,7 +277,7 @@ macro_rules! choice {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name { $($(#[doc = $vdoc])+ $variant,)+ }
 
-        impl Value for $name {
+        impl SettingValue for $name {
             fn set(&mut self, text: &str) -> Result<(), String> {
                 *self = match text {
                     $($text => Self::$variant,)+

@@ -14,7 +14,7 @@ use serde_saphyr::Spanned;
 
 use super::alerting::Alerting;
 use super::environment::{Variables, expand};
-use super::section::Section;
+use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
 use super::{Config, keys_of, set_in, unknown};
 use crate::model::TenantId;

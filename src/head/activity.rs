@@ -17,7 +17,7 @@ const WRITTEN_MINUTES: u16 = 5;
 const WRITTEN_ONCE_MINUTES: u16 = 1;
 
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct ActiveSeriesCounts {
     /// Series that were active at the last count, plus those created since.
     active: u64,
     /// Series that were being written at the last count, plus those created since.
@@ -26,7 +26,7 @@ pub(super) struct Activity {
     retired: RetiredSeries,
 }
 
-impl Activity {
+impl ActiveSeriesCounts {
     /// Counts a new series, which may be a recently retired one.
     pub(super) fn add(&mut self, hash: u64) {
         self.retired.remove(hash);
@@ -34,7 +34,7 @@ impl Activity {
         self.written += 1;
     }
 
-    /// Counts a series that is retired `idle` minutes after its last sample. Call [`Activity::finish_retiring`] after
+    /// Counts a series that is retired `idle` minutes after its last sample. Call [`ActiveSeriesCounts::finish_retiring`] after
     /// the last one.
     pub(super) fn retire(&mut self, hash: u64, seen: u16, idle: u16) {
         self.active = self.active.saturating_sub(1);
@@ -44,7 +44,7 @@ impl Activity {
         }
     }
 
-    /// Completes a run of [`Activity::retire`] calls.
+    /// Completes a run of [`ActiveSeriesCounts::retire`] calls.
     pub(super) fn finish_retiring(&mut self) {
         self.retired.sort();
     }

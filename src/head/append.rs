@@ -18,8 +18,8 @@ use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
 use super::late::{LateSample, LateSamples, duplicate_verdict};
 use super::ooo::OooValue;
-use super::series::Series;
-use super::window::{Windows, window_of};
+use super::series::MemSeries;
+use super::window::{HeadWindows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
 
@@ -183,7 +183,7 @@ impl Head {
 
 /// Finishes the open chunk and opens the window of the next one.
 #[cold]
-fn start_chunk(series: &mut Series, windows: &mut Windows, bytes: &mut usize, window: i32) {
+fn start_chunk(series: &mut MemSeries, windows: &mut HeadWindows, bytes: &mut usize, window: i32) {
     let before = series.heap_bytes();
     series.seal();
     *bytes = *bytes + series.heap_bytes() - before;
@@ -192,7 +192,7 @@ fn start_chunk(series: &mut Series, windows: &mut Windows, bytes: &mut usize, wi
 }
 
 /// Records the start timestamp of the in-order sample that is about to be appended.
-fn push_start(series: &mut Series, bytes: &mut usize, start: i64) {
+fn push_start(series: &mut MemSeries, bytes: &mut usize, start: i64) {
     if start == 0 && series.extra.as_ref().is_none_or(|e| e.starts.is_empty()) {
         return;
     }

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* the contents of a series (`series`).
 
-use super::series::Series;
+use super::series::MemSeries;
 
 const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;
@@ -15,12 +15,12 @@ const NO_SLOT: u32 = u32::MAX;
 /// Stores series, indexed by slot.
 #[derive(Debug, Default)]
 pub(super) struct Slab {
-    pages: Vec<Vec<Option<Series>>>,
+    pages: Vec<Vec<Option<MemSeries>>>,
     free: Vec<u32>,
 }
 
 impl Slab {
-    pub(super) fn insert(&mut self, series: Series) -> u32 {
+    pub(super) fn insert(&mut self, series: MemSeries) -> u32 {
         if let Some(slot) = self.free.pop() {
             self.pages[slot as usize / SLOTS_PER_PAGE][slot as usize % SLOTS_PER_PAGE] = Some(series);
             return slot;
@@ -34,28 +34,28 @@ impl Slab {
     }
 
     #[inline]
-    pub(super) fn get(&self, slot: u32) -> Option<&Series> {
+    pub(super) fn get(&self, slot: u32) -> Option<&MemSeries> {
         self.pages.get(slot as usize / SLOTS_PER_PAGE)?.get(slot as usize % SLOTS_PER_PAGE)?.as_ref()
     }
 
     #[inline]
-    pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut Series> {
+    pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut MemSeries> {
         self.pages.get_mut(slot as usize / SLOTS_PER_PAGE)?.get_mut(slot as usize % SLOTS_PER_PAGE)?.as_mut()
     }
 
-    pub(super) fn remove(&mut self, slot: u32) -> Option<Series> {
+    pub(super) fn remove(&mut self, slot: u32) -> Option<MemSeries> {
         let series =
             self.pages.get_mut(slot as usize / SLOTS_PER_PAGE)?.get_mut(slot as usize % SLOTS_PER_PAGE)?.take()?;
         self.free.push(slot);
         Some(series)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &Series)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &MemSeries)> {
         let slots = self.pages.iter().flatten().enumerate();
         slots.filter_map(|(slot, series)| series.as_ref().map(|s| (slot as u32, s)))
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u32, &mut Series)> {
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (u32, &mut MemSeries)> {
         let slots = self.pages.iter_mut().flatten().enumerate();
         slots.filter_map(|(slot, series)| series.as_mut().map(|s| (slot as u32, s)))
     }
@@ -67,12 +67,12 @@ impl Slab {
     }
 
     /// The series in order of their slots.
-    pub(super) fn into_series(self) -> impl Iterator<Item = Series> {
+    pub(super) fn into_series(self) -> impl Iterator<Item = MemSeries> {
         self.pages.into_iter().flatten().flatten()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.pages.len() * (SLOTS_PER_PAGE * size_of::<Option<Series>>() + 24) + self.free.capacity() * 4
+        self.pages.len() * (SLOTS_PER_PAGE * size_of::<Option<MemSeries>>() + 24) + self.free.capacity() * 4
     }
 }
 

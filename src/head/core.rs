@@ -17,14 +17,14 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 
-use super::activity::Activity;
+use super::activity::ActiveSeriesCounts;
 use super::arena::{IdMap, LabelArena, Slab};
 use super::by_labels::SeriesLookup;
 use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
-use super::series::Series;
-use super::window::{WindowInfo, Windows, start_of};
+use super::series::MemSeries;
+use super::window::{HeadWindows, WindowInfo, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
 
 /// Limits of a head. They are part of the replicated state: all replicas must be created with the same options, and a
@@ -55,7 +55,7 @@ pub(super) struct HeadTenant {
     pub(super) index: InvertedIndex,
     pub(super) exemplars: ExemplarRing,
     pub(super) metadata: MetadataStore,
-    pub(super) activity: Activity,
+    pub(super) activity: ActiveSeriesCounts,
     /// Number of chunks omitted from a head part; 0 in a complete head.
     pub(super) omitted_chunks: u64,
 }
@@ -88,7 +88,7 @@ pub struct Head {
     pub(super) ids: IdMap,
     pub(super) by_labels: SeriesLookup,
     pub(super) labels: LabelArena,
-    pub(super) windows: Windows,
+    pub(super) windows: HeadWindows,
     pub(super) next_id: u32,
     /// Replaced whenever series are retired, which may change the ids and list positions of label pairs. Readers
     /// compare it by pointer.
@@ -112,7 +112,7 @@ impl Head {
             ids: IdMap::default(),
             by_labels: SeriesLookup::new(seed),
             labels: LabelArena::default(),
-            windows: Windows::default(),
+            windows: HeadWindows::default(),
             next_id: 1,
             layout_token: Arc::default(),
             series: 0,
@@ -139,7 +139,7 @@ impl Head {
             index: InvertedIndex::default(),
             exemplars: ExemplarRing::default(),
             metadata: MetadataStore::default(),
-            activity: Activity::default(),
+            activity: ActiveSeriesCounts::default(),
             omitted_chunks: 0,
         });
         self.by_tenant.insert(tenant.clone(), n);
@@ -209,7 +209,7 @@ impl Head {
         self.tenants[tenant.0 as usize].index.add_series(id, canonical, &mut list);
         let at = self.labels.push(&list);
         self.tenants[tenant.0 as usize].activity.add(hash);
-        let mut series = Series::new(id, tenant.0, hash, at, list.len() as u16);
+        let mut series = MemSeries::new(id, tenant.0, hash, at, list.len() as u16);
         series.seen = self.minute;
         let slot = self.slab.insert(series);
         self.scratch = list;

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 
 use super::core::Head;
 use super::exemplars::SeriesExemplars;
-use super::series::Series;
+use super::series::MemSeries;
 use super::window::{start_of, window_of};
 use crate::chunk::{Chunk, ChunkCursor, Error};
 use crate::model::{Columns, Labels, TenantId, TimeRange, time};
@@ -84,7 +84,7 @@ fn append(out: &mut Columns, part: &mut Columns) {
     out.histograms.extend(part.histograms.drain(..).map(|(i, h)| (base + i, h)));
 }
 
-impl Series {
+impl MemSeries {
     /// Returns the chunks of one generation, encoding open and out-of-order samples. O(chunks).
     fn chunks_of(&self, window: i32, generation: u32) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use super::append::Verdict;
 use super::core::Head;
 use super::ooo::{OooBuffer, OooSample, OooValue};
-use super::series::Series;
-use super::window::{Windows, window_of};
+use super::series::MemSeries;
+use super::window::{HeadWindows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{Columns, SeriesId};
 
@@ -45,7 +45,7 @@ impl LateSample {
 
 impl LateSamples {
     /// Whether the deferred samples could bring the head to its window limit.
-    pub(super) fn may_reach_window_limit(&self, windows: &Windows) -> bool {
+    pub(super) fn may_reach_window_limit(&self, windows: &HeadWindows) -> bool {
         !self.unopened.is_empty() && !windows.has_capacity_for(self.unopened.len())
     }
 
@@ -107,7 +107,7 @@ impl Head {
     }
 }
 
-impl Series {
+impl MemSeries {
     /// Marks samples whose timestamp the series already holds as duplicates or conflicts. `samples` must be sorted.
     fn mark_stored(&self, samples: &mut [LateSample], columns: &mut Columns) {
         let newest = samples.last().map_or(i64::MIN, |late| late.sample.t);
@@ -143,7 +143,7 @@ impl Series {
     }
 
     /// Inserts the samples that the series does not hold yet.
-    fn insert_late(&mut self, samples: &mut [LateSample], windows: &mut Windows, columns: &mut Columns) {
+    fn insert_late(&mut self, samples: &mut [LateSample], windows: &mut HeadWindows, columns: &mut Columns) {
         for samples in samples.chunk_by_mut(|a, b| window_of(a.sample.t) == window_of(b.sample.t)) {
             let Some(window) = window_of(samples[0].sample.t) else { continue };
             if samples.iter().all(|late| late.verdict != Verdict::Accepted) {
@@ -180,7 +180,7 @@ impl Series {
     }
 
     /// Re-encodes late samples together with the sealed chunks they overlap. Sealed chunks therefore rarely overlap
-    /// each other, however many late samples arrive, and readers and [`Series::mark_stored`] decode few of them.
+    /// each other, however many late samples arrive, and readers and [`MemSeries::mark_stored`] decode few of them.
     fn pack_late(&mut self, mut buffer: OooBuffer, columns: &mut Columns) {
         let (range, generation) = (buffer.range(), buffer.generation);
         self.sealed.retain(|sealed| {

@@ -16,7 +16,7 @@ use super::exemplars::ExemplarEntry;
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, SERIES_WORK};
 use super::restore::{RestoreError, Restorer, read_section};
-use super::series::Series;
+use super::series::MemSeries;
 use super::snapshot::{
     MAGIC, SectionTag, SnapshotSection, push_exemplar, push_identity, push_metadata, push_window, tenant_section,
 };
@@ -208,7 +208,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
     }
 
     /// Adds a series with its selected chunks, in order and all as sealed chunks.
-    fn series(&mut self, head: &Head, tenant: &HeadTenant, series: &Series, chunks: &[Chunk]) -> Result<(), E> {
+    fn series(&mut self, head: &Head, tenant: &HeadTenant, series: &MemSeries, chunks: &[Chunk]) -> Result<(), E> {
         let mut text = std::mem::take(&mut self.text);
         text.clear();
         tenant.index.write_canonical(head.labels.get(series.labels_at, series.label_count), &mut text);

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use roaring::RoaringBitmap;
 
 use super::core::{Head, HeadTenant};
-use super::series::Series;
+use super::series::MemSeries;
 use crate::model::TenantId;
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
@@ -84,7 +84,7 @@ impl<'a> HeadReader<'a> {
     pub(super) fn each_series<E>(
         &mut self,
         ids: &RoaringBitmap,
-        mut each: impl FnMut(&Head, &HeadTenant, &Series) -> Result<usize, E>,
+        mut each: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<usize, E>,
     ) -> Result<(), E> {
         let mut ids = ids.iter();
         loop {

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use super::core::{Head, HeadOptions, TenantIdx};
 use super::exemplars::ExemplarEntry;
 use super::ooo::{OooBuffer, OooSample, OooValue, each_sample};
-use super::series::Series;
+use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
-use super::window::{WindowInfo, WindowState, Windows, window_of};
+use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
 use crate::chunk::{self, Chunk};
 use crate::error::{HasKind, Kind};
@@ -209,7 +209,7 @@ impl Restorer {
         for _ in 0..take_varint(data)? {
             next.insert(take_window(data)?, take_u32(data)?);
         }
-        self.head.windows = Windows::restored(list, next);
+        self.head.windows = HeadWindows::restored(list, next);
         Ok(())
     }
 
@@ -335,7 +335,7 @@ fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, SectionError> {
 }
 
 /// Re-appends the samples of an open chunk. Encoders are deterministic, so this restores their exact state.
-fn restore_open(series: &mut Series, data: &mut &[u8]) -> Result<(), SectionError> {
+fn restore_open(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), SectionError> {
     series.window = take_window(data)?;
     series.generation = take_u32(data)?;
     let chunk = Chunk::take(data)?;

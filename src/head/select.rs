@@ -18,7 +18,7 @@ use super::index::InternedName;
 use super::matching::infallible;
 use super::ooo::OooBuffer;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
-use super::series::Series;
+use super::series::MemSeries;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
 use crate::model::{Columns, Exemplar, Labels, Matcher, Sight, TenantId, TimeRange};
 
@@ -61,7 +61,7 @@ impl HeadSeries {
     }
 }
 
-impl Series {
+impl MemSeries {
     /// Chunks that overlap a range: sealed chunks, then the open chunk, then out-of-order samples.
     pub(super) fn chunks_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let mut out = SmallVec::new();
@@ -80,7 +80,7 @@ impl Series {
         self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.late_in(range).next().is_some()
     }
 
-    /// Like [`Series::chunks_in`], but returns only the newest sample if all samples are floats.
+    /// Like [`MemSeries::chunks_in`], but returns only the newest sample if all samples are floats.
     fn newest_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let has_histograms = (self.histograms().is_some() && self.is_open_in(range))
             || self.late_in(range).any(OooBuffer::has_histograms)
@@ -273,11 +273,11 @@ impl HeadReader<'_> {
 
 /// Reads that never pause, for callers that do not share the head with a writer.
 impl Head {
-    pub(super) fn series_by_id(&self, id: u32) -> Option<&Series> {
+    pub(super) fn series_by_id(&self, id: u32) -> Option<&MemSeries> {
         self.slab.get(self.ids.get(id)?)
     }
 
-    pub(super) fn labels_of(&self, series: &Series) -> Labels {
+    pub(super) fn labels_of(&self, series: &MemSeries) -> Labels {
         let mut canonical = String::with_capacity(256);
         let list = self.labels.get(series.labels_at, series.label_count);
         self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);

@@ -34,7 +34,7 @@ pub(super) struct SeriesExtra {
 }
 
 #[derive(Debug)]
-pub(super) struct Series {
+pub(super) struct MemSeries {
     pub(super) hash: u64,
     pub(super) floats: FloatEncoder,
     pub(super) sealed: SmallVec<[HeadChunk; 1]>,
@@ -51,7 +51,7 @@ pub(super) struct Series {
     pub(super) generation: u32,
 }
 
-impl Series {
+impl MemSeries {
     pub(super) fn new(id: u32, tenant: u32, hash: u64, labels_at: u32, label_count: u16) -> Self {
         Self {
             hash,

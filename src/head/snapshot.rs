@@ -9,7 +9,7 @@ use std::io::{self, Write};
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::ExemplarEntry;
-use super::series::Series;
+use super::series::MemSeries;
 use super::window::{WindowInfo, start_of};
 use crate::chunk::Chunk;
 use crate::chunk::bits::{push_varint, push_zigzag};
@@ -189,7 +189,12 @@ pub(super) fn tenant_section(tenant: &HeadTenant) -> SnapshotSection {
 }
 
 /// Writes the fields of a series that precede its chunks.
-pub(super) fn push_identity(section: &mut SnapshotSection, (id, tenant): (u32, u32), series: &Series, canonical: &str) {
+pub(super) fn push_identity(
+    section: &mut SnapshotSection,
+    (id, tenant): (u32, u32),
+    series: &MemSeries,
+    canonical: &str,
+) {
     let out = section.item();
     push_varint(out, u64::from(id));
     push_varint(out, u64::from(tenant));
@@ -198,7 +203,7 @@ pub(super) fn push_identity(section: &mut SnapshotSection, (id, tenant): (u32, u
     push_zigzag(out, series.floats.last_t());
 }
 
-fn push_series(section: &mut SnapshotSection, series: &Series, canonical: &str) {
+fn push_series(section: &mut SnapshotSection, series: &MemSeries, canonical: &str) {
     push_identity(section, (series.id, series.tenant), series, canonical);
     let out = &mut section.fixed;
     push_varint(out, series.sealed.len() as u64);

@@ -55,7 +55,7 @@ pub(super) fn start_of(number: i32) -> i64 {
 
 /// All windows of a head.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Windows {
+pub(super) struct HeadWindows {
     /// Sorted by start and generation.
     list: Vec<WindowInfo>,
     /// Index of the window that received the last sample, and nearly always receives the next.
@@ -64,7 +64,7 @@ pub(super) struct Windows {
     next: BTreeMap<i32, u32>,
 }
 
-impl Windows {
+impl HeadWindows {
     pub(super) fn list(&self) -> &[WindowInfo] {
         &self.list
     }
@@ -124,7 +124,7 @@ impl Windows {
         open.map_or_else(|| self.next.get(&number).copied().unwrap_or(0), |w| w.generation)
     }
 
-    /// Like [`Windows::generation`], but also opens the generation if necessary.
+    /// Like [`HeadWindows::generation`], but also opens the generation if necessary.
     pub(super) fn open(&mut self, number: i32) -> u32 {
         let start = start_of(number);
         let generation = self.generation(number);

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::IngestError;
 use super::backfill::{leader_max_lateness_ms, live_from, max_lateness_ms};
-use super::decode::{DecodeLimits, DecoderPool, Protocol};
+use super::decode::{DecodeLimits, DecoderPool, WriteProtocol};
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
@@ -83,7 +83,7 @@ impl Ingest {
         mut permit: WritePermit<'_>,
         sender: Option<IpAddr>,
         tenant: &TenantId,
-        protocol: Protocol,
+        protocol: WriteProtocol,
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         let (began, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));

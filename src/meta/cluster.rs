@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::codec::{Malformed, Reader, Writer};
+use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use crate::model::{Epoch, NodeId, ShardId};
 use crate::raft::{GroupId, ReplicaId};
 
@@ -117,7 +117,7 @@ impl Placement {
     }
 }
 
-impl Writer {
+impl FieldWriter {
     pub(super) fn node(&mut self, node: &Node) -> &mut Self {
         self.number(node.id.0).text(&node.name).text(&node.zone).text(&node.grpc).text(&node.http);
         self.status(node.status).text(&node.version).replica(node.meta_replica)
@@ -151,8 +151,8 @@ impl Writer {
     }
 }
 
-impl Reader {
-    pub(super) fn node(&mut self) -> Result<Node, Malformed> {
+impl FieldReader {
+    pub(super) fn node(&mut self) -> Result<Node, MetaDecodeError> {
         Ok(Node {
             id: NodeId(self.number()?),
             name: self.text()?,
@@ -166,36 +166,36 @@ impl Reader {
     }
 
     /// Reads a node in the format of the first release.
-    pub(super) fn node_v1(&mut self) -> Result<Node, Malformed> {
+    pub(super) fn node_v1(&mut self) -> Result<Node, MetaDecodeError> {
         Ok(Node { id: NodeId(self.number()?), name: self.text()?, zone: self.text()?, ..Node::default() })
     }
 
-    pub(super) fn status(&mut self) -> Result<NodeStatus, Malformed> {
+    pub(super) fn status(&mut self) -> Result<NodeStatus, MetaDecodeError> {
         match self.number()? {
             0 => Ok(NodeStatus::Active),
             1 => Ok(NodeStatus::Draining),
-            status => Err(Malformed::Unknown(status)),
+            status => Err(MetaDecodeError::Unknown(status)),
         }
     }
 
-    pub(super) fn placement(&mut self) -> Result<Placement, Malformed> {
+    pub(super) fn placement(&mut self) -> Result<Placement, MetaDecodeError> {
         Ok(Placement { replicas: self.replicas()?, learners: self.replicas()?, preferred: self.optional_replica()? })
     }
 
-    pub(super) fn replicas(&mut self) -> Result<BTreeMap<ReplicaId, NodeId>, Malformed> {
+    pub(super) fn replicas(&mut self) -> Result<BTreeMap<ReplicaId, NodeId>, MetaDecodeError> {
         (0..self.count()?).map(|_| Ok((self.replica()?, NodeId(self.number()?)))).collect()
     }
 
-    pub(super) fn replica(&mut self) -> Result<ReplicaId, Malformed> {
-        self.optional_replica()?.ok_or(Malformed::Number)
+    pub(super) fn replica(&mut self) -> Result<ReplicaId, MetaDecodeError> {
+        self.optional_replica()?.ok_or(MetaDecodeError::Number)
     }
 
-    pub(super) fn optional_replica(&mut self) -> Result<Option<ReplicaId>, Malformed> {
+    pub(super) fn optional_replica(&mut self) -> Result<Option<ReplicaId>, MetaDecodeError> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {
             return Ok(None);
         }
-        let id: [u8; 8] = bytes[..].try_into().map_err(|_| Malformed::Number)?;
+        let id: [u8; 8] = bytes[..].try_into().map_err(|_| MetaDecodeError::Number)?;
         Ok(Some(ReplicaId(u64::from_le_bytes(id))))
     }
 }

@@ -10,7 +10,7 @@ use crate::model::TenantId;
 
 /// A decoding error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum MetaDecodeError {
     /// The input ends prematurely.
     #[error("unexpected end of input")]
     Truncated,
@@ -31,9 +31,9 @@ pub enum Malformed {
 
 /// Writes fields one after another.
 #[derive(Default)]
-pub(crate) struct Writer(pub Vec<u8>);
+pub(crate) struct FieldWriter(pub Vec<u8>);
 
-impl Writer {
+impl FieldWriter {
     /// Writes an unsigned number as LEB128.
     pub(crate) fn number(&mut self, mut n: u64) -> &mut Self {
         while n >= 0x80 {
@@ -69,79 +69,79 @@ impl Writer {
 }
 
 /// Reads fields one after another.
-pub(crate) struct Reader(pub Bytes);
+pub(crate) struct FieldReader(pub Bytes);
 
-impl Reader {
-    /// See [`Writer::number`].
-    pub(crate) fn number(&mut self) -> Result<u64, Malformed> {
+impl FieldReader {
+    /// See [`FieldWriter::number`].
+    pub(crate) fn number(&mut self) -> Result<u64, MetaDecodeError> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = self.0.try_get_u8().map_err(|_| Malformed::Truncated)?;
+            let byte = self.0.try_get_u8().map_err(|_| MetaDecodeError::Truncated)?;
             let part = u64::from(byte & 0x7f);
             if shift == 63 && part > 1 {
-                return Err(Malformed::Number);
+                return Err(MetaDecodeError::Number);
             }
             n |= part << shift;
             if byte & 0x80 == 0 {
                 return Ok(n);
             }
         }
-        Err(Malformed::Number)
+        Err(MetaDecodeError::Number)
     }
 
-    /// See [`Writer::signed`].
-    pub(crate) fn signed(&mut self) -> Result<i64, Malformed> {
+    /// See [`FieldWriter::signed`].
+    pub(crate) fn signed(&mut self) -> Result<i64, MetaDecodeError> {
         let n = self.number()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    /// See [`Writer::optional`].
-    pub(crate) fn optional(&mut self) -> Result<Option<u64>, Malformed> {
+    /// See [`FieldWriter::optional`].
+    pub(crate) fn optional(&mut self) -> Result<Option<u64>, MetaDecodeError> {
         Ok(self.number()?.checked_sub(1))
     }
 
     /// Reads a number that must fit in 32 bits.
-    pub(crate) fn number32(&mut self) -> Result<u32, Malformed> {
-        u32::try_from(self.number()?).map_err(|_| Malformed::Number)
+    pub(crate) fn number32(&mut self) -> Result<u32, MetaDecodeError> {
+        u32::try_from(self.number()?).map_err(|_| MetaDecodeError::Number)
     }
 
     /// Reads an item count. Each item takes at least one byte, so the count cannot exceed the remaining bytes.
-    pub(crate) fn count(&mut self) -> Result<usize, Malformed> {
+    pub(crate) fn count(&mut self) -> Result<usize, MetaDecodeError> {
         let n = self.number()?;
-        if n > self.0.len() as u64 { Err(Malformed::Truncated) } else { Ok(n as usize) }
+        if n > self.0.len() as u64 { Err(MetaDecodeError::Truncated) } else { Ok(n as usize) }
     }
 
-    /// See [`Writer::bytes`]; shares the buffer.
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, Malformed> {
+    /// See [`FieldWriter::bytes`]; shares the buffer.
+    pub(crate) fn bytes(&mut self) -> Result<Bytes, MetaDecodeError> {
         let len = self.count()?;
         Ok(self.0.split_to(len))
     }
 
-    /// See [`Writer::text`].
-    pub(crate) fn text(&mut self) -> Result<String, Malformed> {
-        String::from_utf8(self.bytes()?.into()).map_err(|_| Malformed::Text)
+    /// See [`FieldWriter::text`].
+    pub(crate) fn text(&mut self) -> Result<String, MetaDecodeError> {
+        String::from_utf8(self.bytes()?.into()).map_err(|_| MetaDecodeError::Text)
     }
 
-    pub(crate) fn tenant(&mut self) -> Result<TenantId, Malformed> {
-        TenantId::new(&self.text()?).map_err(|_| Malformed::Text)
+    pub(crate) fn tenant(&mut self) -> Result<TenantId, MetaDecodeError> {
+        TenantId::new(&self.text()?).map_err(|_| MetaDecodeError::Text)
     }
 
     /// Reads 16 length-prefixed bytes.
-    pub(crate) fn uuid(&mut self) -> Result<uuid::Uuid, Malformed> {
-        uuid::Uuid::from_slice(&self.bytes()?).map_err(|_| Malformed::Text)
+    pub(crate) fn uuid(&mut self) -> Result<uuid::Uuid, MetaDecodeError> {
+        uuid::Uuid::from_slice(&self.bytes()?).map_err(|_| MetaDecodeError::Text)
     }
 
     /// Reads 16 or 0 length-prefixed bytes.
-    pub(crate) fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, Malformed> {
+    pub(crate) fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, MetaDecodeError> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {
             return Ok(None);
         }
-        uuid::Uuid::from_slice(&bytes).map(Some).map_err(|_| Malformed::Text)
+        uuid::Uuid::from_slice(&bytes).map(Some).map_err(|_| MetaDecodeError::Text)
     }
 
     /// Checks that nothing is left.
-    pub(crate) fn end(&self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed::TrailingBytes) }
+    pub(crate) fn end(&self) -> Result<(), MetaDecodeError> {
+        if self.0.is_empty() { Ok(()) } else { Err(MetaDecodeError::TrailingBytes) }
     }
 }

@@ -19,7 +19,7 @@
 use bytes::Bytes;
 
 use super::cluster::{DEFAULT_REPLICATION, Node, NodeStatus, Placement};
-use super::codec::{Malformed, Reader, Writer};
+use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::state::ClusterId;
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
@@ -40,7 +40,7 @@ pub enum Command {
     /// Records that these tables were copied to the bucket up to these versions.
     Copied(Vec<(TenantId, u64)>),
     /// Adds a node, or updates the details of an existing one.
-    Join(Join),
+    Join(JoinDetails),
     /// Sets whether a node accepts new replicas.
     SetNodeStatus(NodeId, NodeStatus),
     RemoveNode {
@@ -114,7 +114,7 @@ pub struct Init {
 
 /// The details of a node that joins the cluster or announces itself again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Join {
+pub struct JoinDetails {
     /// 0 if the node has no id yet.
     pub node: NodeId,
     /// `None` if the node belongs to no cluster yet.
@@ -188,7 +188,7 @@ impl Commit {
 
 impl Command {
     pub fn encode(&self) -> Bytes {
-        let mut w = Writer::default();
+        let mut w = FieldWriter::default();
         w.number(VERSION);
         match self {
             Self::Init(init) => encode_init(&mut w, init),
@@ -252,7 +252,7 @@ impl Command {
         w.0.into()
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, MetaDecodeError> {
         let mut r = open(bytes)?;
         let command = match r.number()? {
             1 => Self::Init(decode_init(&mut r, true)?),
@@ -271,7 +271,7 @@ impl Command {
             8 => Self::RemoveNode { node: NodeId(r.number()?), force: r.number()? != 0 },
             9 => {
                 let based_on = r.number()?;
-                let change = |r: &mut Reader| Ok((GroupId(r.number()?), r.placement()?));
+                let change = |r: &mut FieldReader| Ok((GroupId(r.number()?), r.placement()?));
                 Self::Place { changes: (0..r.count()?).map(|_| change(&mut r)).collect::<Result<_, _>>()?, based_on }
             }
             10 => {
@@ -287,7 +287,7 @@ impl Command {
             17 => Self::CreateAlerting(r.placement()?),
             18 => Self::RecordTime(r.signed()?),
             19 => Self::MoveBucket(r.text()?),
-            kind => return Err(Malformed::Unknown(kind)),
+            kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;
         Ok(command)
@@ -295,15 +295,15 @@ impl Command {
 }
 
 /// Checks the format version and returns a reader for the rest.
-pub(super) fn open(bytes: &Bytes) -> Result<Reader, Malformed> {
-    let mut r = Reader(bytes.clone());
+pub(super) fn open(bytes: &Bytes) -> Result<FieldReader, MetaDecodeError> {
+    let mut r = FieldReader(bytes.clone());
     match r.number()? {
         VERSION => Ok(r),
-        version => Err(Malformed::Unknown(version)),
+        version => Err(MetaDecodeError::Unknown(version)),
     }
 }
 
-fn encode_init(w: &mut Writer, init: &Init) {
+fn encode_init(w: &mut FieldWriter, init: &Init) {
     w.number(5).bytes(init.cluster.0.as_bytes()).node(&init.node).text(&init.bucket);
     w.number(u64::from(init.replication)).number(init.shard_replicas.len() as u64);
     for replica in &init.shard_replicas {
@@ -319,7 +319,7 @@ fn encode_init(w: &mut Writer, init: &Init) {
     }
 }
 
-fn decode_init(r: &mut Reader, first_release: bool) -> Result<Init, Malformed> {
+fn decode_init(r: &mut FieldReader, first_release: bool) -> Result<Init, MetaDecodeError> {
     let cluster = ClusterId(r.uuid()?);
     let node = if first_release { r.node_v1()? } else { r.node()? };
     let (bucket, replication, shard_replicas) = if first_release {
@@ -340,14 +340,14 @@ fn decode_init(r: &mut Reader, first_release: bool) -> Result<Init, Malformed> {
     Ok(Init { cluster, node, bucket, replication, shards, shard_replicas, epoch, tables })
 }
 
-fn encode_join(w: &mut Writer, join: &Join) {
+fn encode_join(w: &mut FieldWriter, join: &JoinDetails) {
     w.number(6).number(join.node.0).bytes(join.cluster.as_ref().map_or(&[][..], |id| id.0.as_bytes()));
     w.text(&join.name).text(&join.zone).text(&join.grpc).text(&join.http).text(&join.version);
     w.replica(join.meta_replica).text(&join.bucket);
 }
 
-fn decode_join(r: &mut Reader) -> Result<Join, Malformed> {
-    Ok(Join {
+fn decode_join(r: &mut FieldReader) -> Result<JoinDetails, MetaDecodeError> {
+    Ok(JoinDetails {
         node: NodeId(r.number()?),
         cluster: r.optional_uuid()?.map(ClusterId),
         name: r.text()?,
@@ -360,7 +360,7 @@ fn decode_join(r: &mut Reader) -> Result<Join, Malformed> {
     })
 }
 
-fn encode_commit(w: &mut Writer, commit: &Commit) {
+fn encode_commit(w: &mut FieldWriter, commit: &Commit) {
     let kind = if commit.schema.rules.is_some() { 16 } else { 3 };
     w.number(kind).text(&commit.app).number(commit.sequence).signed(commit.timestamp_ms).signed(commit.uploaded_ms);
     w.number(u64::from(commit.schema.version)).text(&commit.schema.json);
@@ -376,7 +376,7 @@ fn encode_commit(w: &mut Writer, commit: &Commit) {
     }
 }
 
-fn decode_commit(r: &mut Reader, has_rules: bool) -> Result<Commit, Malformed> {
+fn decode_commit(r: &mut FieldReader, has_rules: bool) -> Result<Commit, MetaDecodeError> {
     let (app, sequence, timestamp_ms, uploaded_ms) = (r.text()?, r.number()?, r.signed()?, r.signed()?);
     let (version, json) = (r.number32()?, r.text()?.into());
     let rules = if has_rules { Some(decode_rules(r)?) } else { None };
@@ -388,7 +388,7 @@ fn decode_commit(r: &mut Reader, has_rules: bool) -> Result<Commit, Malformed> {
     Ok(Commit { app, sequence, timestamp_ms, uploaded_ms, schema, tables })
 }
 
-fn decode_rules(r: &mut Reader) -> Result<TableRules, Malformed> {
+fn decode_rules(r: &mut FieldReader) -> Result<TableRules, MetaDecodeError> {
     let protocol = r.text()?.into();
     let properties = (0..r.count()?).map(|_| Ok((r.text()?, r.text()?))).collect::<Result<_, _>>()?;
     Ok(TableRules { protocol, properties })

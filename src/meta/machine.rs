@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use super::codec::Malformed;
+use super::codec::MetaDecodeError;
 use super::command::Command;
 use super::reply::{MetaReply, Refusal};
 use super::snapshot;
@@ -73,7 +73,7 @@ impl StateMachine for MetaMachine {
         state.applied = index;
         let reply = match Command::decode(entry) {
             Ok(command) => state.apply(command),
-            Err(Malformed::Unknown(kind)) => {
+            Err(MetaDecodeError::Unknown(kind)) => {
                 panic!("entry {index} of meta is from a later release (kind {kind}): start this node with that release")
             }
             Err(e) => MetaReply::Refused(Refusal::Invalid(e.to_string())),

@@ -44,7 +44,7 @@ pub(crate) mod upgrade;
 pub use barrier::MetaBarrier;
 pub use client::Client;
 pub use cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
-pub use command::{Command, Commit, Init, Join, RestoredTable, TableCommit};
+pub use command::{Command, Commit, Init, JoinDetails, RestoredTable, TableCommit};
 pub use copier::Copier;
 pub use horizons::HorizonKeeper;
 pub use leases::{LeaseGuard, Leases};

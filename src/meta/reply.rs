@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 
-use super::codec::{Malformed, Writer};
+use super::codec::{FieldWriter, MetaDecodeError};
 use super::command::{VERSION, open};
 use crate::error::{HasKind, Kind};
 use crate::model::{NodeId, TenantId};
@@ -103,7 +103,7 @@ impl HasKind for Refusal {
 
 impl MetaReply {
     pub fn encode(&self) -> Bytes {
-        let mut w = Writer::default();
+        let mut w = FieldWriter::default();
         w.number(VERSION);
         match self {
             Self::Done => {
@@ -141,7 +141,7 @@ impl MetaReply {
         w.0.into()
     }
 
-    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &Bytes) -> Result<Self, MetaDecodeError> {
         let mut r = open(bytes)?;
         let reply = match r.number()? {
             1 => Self::Done,
@@ -165,11 +165,11 @@ impl MetaReply {
                 9 => Refusal::UnknownNode(NodeId(r.number()?)),
                 10 => Refusal::LeaseHeld(NodeId(r.number()?)),
                 11 => Refusal::TableBacklog { tenant: r.text()?, bytes: r.number()? },
-                code => return Err(Malformed::Unknown(code)),
+                code => return Err(MetaDecodeError::Unknown(code)),
             }),
             4 => Self::Joined { node: NodeId(r.number()?), meta_replica: r.replica()? },
             5 => Self::Leased(r.number()?),
-            kind => return Err(Malformed::Unknown(kind)),
+            kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;
         Ok(reply)

@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::cluster::DEFAULT_REPLICATION;
 use super::cluster::META;
-use super::codec::{Malformed, Reader, Writer};
+use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::recorded_time::RecordedTime;
 use super::shard_map::ShardMap;
 use super::state::{ClusterId, Lease, State, Table, TableTransaction};
@@ -33,7 +33,7 @@ const VERSION_WITHOUT_TIME: u64 = 3;
 const VERSION_WITH_TIME: u64 = 4;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
-    let mut w = Writer(MAGIC.to_vec());
+    let mut w = FieldWriter(MAGIC.to_vec());
     w.number(if state.time.is_some() { VERSION_WITH_TIME } else { VERSION_WITHOUT_TIME }).number(state.applied);
     w.bytes(state.cluster.as_ref().map_or(&[][..], |id| id.0.as_bytes()));
     w.text(&state.bucket).number(u64::from(state.replication)).number(state.next_node);
@@ -86,16 +86,16 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     w.0
 }
 
-pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
-    let body = bytes.len().checked_sub(4).ok_or(Malformed::Truncated)?;
+pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
+    let body = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
     let crc = bytes.split_off(body);
     if crc32fast::hash(&bytes).to_le_bytes() != crc[..] {
-        return Err(Malformed::Checksum);
+        return Err(MetaDecodeError::Checksum);
     }
     if !bytes.starts_with(MAGIC) {
-        return Err(Malformed::Unknown(0));
+        return Err(MetaDecodeError::Unknown(0));
     }
-    let mut r = Reader(bytes.slice(MAGIC.len()..));
+    let mut r = FieldReader(bytes.slice(MAGIC.len()..));
     let version = r.number()?;
     let mut state = State { applied: r.number()?, cluster: r.optional_uuid()?.map(ClusterId), ..State::default() };
     match version {
@@ -109,7 +109,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
                 state.time = Some(RecordedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
             }
         }
-        version => return Err(Malformed::Unknown(version)),
+        version => return Err(MetaDecodeError::Unknown(version)),
     }
     for _ in 0..r.count()? {
         state.applications.insert(r.text()?, r.number()?);
@@ -121,7 +121,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, Malformed> {
     Ok(state)
 }
 
-fn decode_cluster(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
+fn decode_cluster(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     (state.bucket, state.replication, state.next_node) = (r.text()?, r.number32()?, r.number()?);
     for _ in 0..r.count()? {
         let node = r.node()?;
@@ -147,7 +147,7 @@ fn decode_cluster(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
     Ok(())
 }
 
-fn decode_leases(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
+fn decode_leases(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     for _ in 0..r.count()? {
         state.leases.insert(r.text()?, Lease { node: NodeId(r.number()?), fence: r.number()? });
     }
@@ -158,7 +158,7 @@ fn decode_leases(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
 }
 
 /// Reads the first release's topology: nodes without addresses, one epoch, no placements.
-fn decode_cluster_v1(r: &mut Reader, state: &mut State) -> Result<(), Malformed> {
+fn decode_cluster_v1(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     for _ in 0..r.count()? {
         let node = r.node_v1()?;
         state.nodes.insert(node.id, node);
@@ -172,7 +172,7 @@ fn decode_cluster_v1(r: &mut Reader, state: &mut State) -> Result<(), Malformed>
     Ok(())
 }
 
-fn decode_table(r: &mut Reader) -> Result<Table, Malformed> {
+fn decode_table(r: &mut FieldReader) -> Result<Table, MetaDecodeError> {
     let mut table = Table {
         id: r.text()?,
         version: r.optional()?,

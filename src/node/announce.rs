@@ -17,7 +17,7 @@ use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
 use super::{joining, startup};
 use crate::config::LiveConfig;
-use crate::meta::{self, Command, Join, MetaReply, State, protocol};
+use crate::meta::{self, Command, JoinDetails, MetaReply, State, protocol};
 use crate::proto::v1::JoinRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,7 +97,7 @@ impl Announcer {
 
     /// Returns whether the cluster recorded the announcement, or an error if it rejects this node permanently.
     async fn announce(&self, state: &State) -> Result<bool, String> {
-        let join = Join {
+        let join = JoinDetails {
             node: self.me.node(),
             cluster: state.cluster,
             name: self.config.node_name.clone(),
@@ -130,10 +130,10 @@ impl Announcer {
     }
 
     /// Announces under the old name, because another node has the new one. Returns whether that was recorded.
-    async fn announce_with_old_name(&self, join: Join) -> bool {
+    async fn announce_with_old_name(&self, join: JoinDetails) -> bool {
         let state = self.meta.views.current();
         let Some(known) = state.nodes.get(&join.node) else { return false };
-        let join = Join { name: known.name.clone(), ..join };
+        let join = JoinDetails { name: known.name.clone(), ..join };
         matches!(self.meta.propose(Command::Join(join)).await, Ok(MetaReply::Joined { .. }))
     }
 

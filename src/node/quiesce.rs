@@ -17,7 +17,7 @@ use crate::env::Clock;
 use crate::meta::META;
 use crate::model::NodeId;
 use crate::peers::PeerProbes;
-use crate::raft::{Activity, Group, GroupId, Host, Metrics};
+use crate::raft::{Group, GroupId, Host, Metrics, ReplicaActivity};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
@@ -37,7 +37,7 @@ pub(super) struct Quiescer {
 
 /// The last observed activity of a group.
 struct ObservedActivity {
-    activity: Activity,
+    activity: ReplicaActivity,
     since: Duration,
     is_quiesced: bool,
 }

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::components::Components;
 use crate::alerting::backfill::Backfills;
 use crate::alerting::elections::ReplicaElections;
-use crate::alerting::evaluation::{Evaluator, RuleQuerier};
+use crate::alerting::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::group_task::{PART_BYTES, RulerContext, run_group};
 use crate::alerting::notify::Notifier;
 use crate::alerting::notify::http::{TransportFactory, http_transport};
@@ -25,7 +25,7 @@ use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::template_cache::TemplateQueryCache;
 use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler};
-use crate::api::http::Rules;
+use crate::api::http::RulerHandles;
 use crate::config::LiveConfig;
 use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
@@ -44,7 +44,7 @@ impl Components {
         queries: &Arc<Queries>,
         shards: Shards,
         background: &mut JoinSet<()>,
-    ) -> anyhow::Result<Rules> {
+    ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
         let ruler_context = Arc::new(self.ruler_context(ingest, Arc::clone(queries) as _, &http_transport)?);
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
@@ -53,7 +53,7 @@ impl Components {
         background.spawn(Arc::clone(&ruler_context.notifier).run());
         background.spawn(watch_rule_files(files.clone(), self.config.clone(), Arc::clone(&ruler_context)));
         background.spawn(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
-        Ok(Rules { backfills: Backfills::new(Arc::clone(&ruler_context)), tools: ruler_context, files })
+        Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), tools: ruler_context, files })
     }
 
     /// Builds the ruler's dependencies. `connect` builds the transports to Alertmanagers.
@@ -76,7 +76,7 @@ impl Components {
             external_url_variable: shared_url,
         };
         let clock = Arc::clone(&self.clock);
-        let evaluator = Arc::new(Evaluator {
+        let evaluator = Arc::new(RuleEvaluator {
             querier,
             template_env,
             clock: Arc::clone(&clock),

@@ -48,7 +48,7 @@ impl Severity {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Annotations {
     /// Keyed by severity and text, without prefix or position. Storage warnings never have either.
-    entries: BTreeMap<(Severity, Box<str>), Origin>,
+    entries: BTreeMap<(Severity, Box<str>), AnnotationOrigin>,
     /// Approximate size of `entries`.
     bytes: usize,
     /// Number of warnings and infos dropped because of the size limit.
@@ -56,7 +56,7 @@ pub struct Annotations {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Origin {
+enum AnnotationOrigin {
     Storage,
     Expression(Span, Option<ForcedMonotonicity>),
 }
@@ -94,9 +94,9 @@ impl Annotations {
 
     /// Whether annotations present in both sets have the same spans. If not, positions depend on the merge order.
     pub fn agrees(&self, other: &Annotations) -> bool {
-        let span_of = |origin: &Origin| match origin {
-            Origin::Storage => None,
-            Origin::Expression(span, _) => Some(*span),
+        let span_of = |origin: &AnnotationOrigin| match origin {
+            AnnotationOrigin::Storage => None,
+            AnnotationOrigin::Expression(span, _) => Some(*span),
         };
         let (few, many) = if self.len() < other.len() { (self, other) } else { (other, self) };
         few.entries.iter().all(|(key, origin)| many.entries.get(key).is_none_or(|o| span_of(o) == span_of(origin)))
@@ -110,7 +110,7 @@ impl Annotations {
     /// Lists all annotations with their spans; `None` if any was dropped, came from storage or carries extra data.
     pub fn plain(&self) -> Option<Vec<(Severity, &str, Span)>> {
         let each = self.entries.iter().map(|((severity, text), origin)| match origin {
-            Origin::Expression(span, None) => Some((*severity, &**text, *span)),
+            AnnotationOrigin::Expression(span, None) => Some((*severity, &**text, *span)),
             _ => None,
         });
         each.collect::<Option<_>>().filter(|_| self.is_whole())
@@ -118,40 +118,40 @@ impl Annotations {
 
     /// Adds a warning about the expression at `span`; `text` is without prefix and position.
     pub fn warning(&mut self, span: Span, text: impl Into<Box<str>>) {
-        self.insert((Severity::Warning, text.into()), Origin::Expression(span, None));
+        self.insert((Severity::Warning, text.into()), AnnotationOrigin::Expression(span, None));
     }
 
     /// Adds an info about the expression at `span`.
     pub fn info(&mut self, span: Span, text: impl Into<Box<str>>) {
-        self.insert((Severity::Info, text.into()), Origin::Expression(span, None));
+        self.insert((Severity::Info, text.into()), AnnotationOrigin::Expression(span, None));
     }
 
     /// Adds an info about corrected buckets, merged with an earlier one of the same text.
     pub fn forced_monotonicity(&mut self, span: Span, text: impl Into<Box<str>>, mut found: ForcedMonotonicity) {
         let key = (Severity::Info, text.into());
-        if let Some(Origin::Expression(_, Some(earlier))) = self.entries.get(&key) {
+        if let Some(AnnotationOrigin::Expression(_, Some(earlier))) = self.entries.get(&key) {
             found.merge(earlier);
         }
-        self.insert(key, Origin::Expression(span, Some(found)));
+        self.insert(key, AnnotationOrigin::Expression(span, Some(found)));
     }
 
     /// Adds a storage warning, which is rendered verbatim.
     pub fn storage_warning(&mut self, text: impl Into<Box<str>>) {
-        self.insert((Severity::Warning, text.into()), Origin::Storage);
+        self.insert((Severity::Warning, text.into()), AnnotationOrigin::Storage);
     }
 
     /// Adds all annotations of `other`.
     pub fn merge(&mut self, other: Annotations) {
         for ((severity, text), origin) in other.entries {
             match origin {
-                Origin::Expression(span, Some(found)) => self.forced_monotonicity(span, text, found),
+                AnnotationOrigin::Expression(span, Some(found)) => self.forced_monotonicity(span, text, found),
                 origin => self.insert((severity, text), origin),
             }
         }
         self.omitted.iter_mut().zip(other.omitted).for_each(|(n, more)| *n += more);
     }
 
-    fn insert(&mut self, key: (Severity, Box<str>), origin: Origin) {
+    fn insert(&mut self, key: (Severity, Box<str>), origin: AnnotationOrigin) {
         let bytes = ENTRY_BYTES + key.1.len();
         if self.bytes + bytes > MAX_BYTES && !self.entries.contains_key(&key) {
             self.omitted[key.0 as usize] += 1;
@@ -164,7 +164,7 @@ impl Annotations {
     pub fn moved(&self, by: i64) -> Self {
         let mut moved = self.clone();
         for origin in moved.entries.values_mut() {
-            if let Origin::Expression(span, _) = origin {
+            if let AnnotationOrigin::Expression(span, _) = origin {
                 *span = span.moved(by);
             }
         }
@@ -190,12 +190,12 @@ impl Annotations {
     }
 }
 
-fn render_one(severity: Severity, text: &str, origin: &Origin, query: &str) -> String {
+fn render_one(severity: Severity, text: &str, origin: &AnnotationOrigin, query: &str) -> String {
     let prefix = severity.prefix();
     match origin {
-        Origin::Storage => text.to_owned(),
-        Origin::Expression(span, None) => format!("{prefix}{text} ({})", position(query, *span)),
-        Origin::Expression(span, Some(found)) => {
+        AnnotationOrigin::Storage => text.to_owned(),
+        AnnotationOrigin::Expression(span, None) => format!("{prefix}{text} ({})", position(query, *span)),
+        AnnotationOrigin::Expression(span, Some(found)) => {
             format!("{prefix}{text}, {} ({})", render_monotonicity(found), position(query, *span))
         }
     }

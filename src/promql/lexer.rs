@@ -8,7 +8,7 @@
 use super::error::RawParseError;
 use super::operator::BinaryOp;
 use super::position::Span;
-use super::token::{Keyword, Kind, Token};
+use super::token::{Keyword, Token, TokenKind};
 use crate::model::labels::Quoted;
 
 /// The query text and the scanning state.
@@ -27,7 +27,7 @@ pub(super) struct Lexer<'a> {
     got_colon: bool,
 }
 
-type LexResult = Result<Kind, RawParseError>;
+type LexResult = Result<TokenKind, RawParseError>;
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
@@ -44,7 +44,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Returns the next token, or [`Kind::Eof`] on every call after the end.
+    /// Returns the next token, or [`TokenKind::Eof`] on every call after the end.
     pub(super) fn next(&mut self) -> Result<Token, RawParseError> {
         self.skip_space();
         self.start = self.pos;
@@ -111,25 +111,25 @@ impl<'a> Lexer<'a> {
     fn statement(&mut self) -> LexResult {
         let Some(c) = self.bump() else { return self.end_of_input() };
         Ok(match c {
-            ',' => Kind::Comma,
-            '*' => Kind::Op(BinaryOp::Mul),
-            '/' => Kind::Op(BinaryOp::Div),
-            '%' => Kind::Op(BinaryOp::Mod),
-            '+' => Kind::Op(BinaryOp::Add),
-            '-' => Kind::Op(BinaryOp::Sub),
-            '^' => Kind::Op(BinaryOp::Pow),
-            '@' => Kind::At,
-            '=' if self.accept('=') => Kind::Op(BinaryOp::Eq),
+            ',' => TokenKind::Comma,
+            '*' => TokenKind::Op(BinaryOp::Mul),
+            '/' => TokenKind::Op(BinaryOp::Div),
+            '%' => TokenKind::Op(BinaryOp::Mod),
+            '+' => TokenKind::Op(BinaryOp::Add),
+            '-' => TokenKind::Op(BinaryOp::Sub),
+            '^' => TokenKind::Op(BinaryOp::Pow),
+            '@' => TokenKind::At,
+            '=' if self.accept('=') => TokenKind::Op(BinaryOp::Eq),
             '=' if self.peek() == Some('~') => return Err(self.error("unexpected character after '=': '~'")),
-            '=' => Kind::Assign,
-            '!' if self.accept('=') => Kind::Op(BinaryOp::Ne),
+            '=' => TokenKind::Assign,
+            '!' if self.accept('=') => TokenKind::Op(BinaryOp::Ne),
             '!' => return Err(self.error(format!("unexpected character after '!': {}", quoted_char(self.peek())))),
-            '<' if self.accept('=') => Kind::Op(BinaryOp::Le),
-            '<' if self.accept('/') => Kind::Op(BinaryOp::TrimUpper),
-            '<' => Kind::Op(BinaryOp::Lt),
-            '>' if self.accept('=') => Kind::Op(BinaryOp::Ge),
-            '>' if self.accept('/') => Kind::Op(BinaryOp::TrimLower),
-            '>' => Kind::Op(BinaryOp::Gt),
+            '<' if self.accept('=') => TokenKind::Op(BinaryOp::Le),
+            '<' if self.accept('/') => TokenKind::Op(BinaryOp::TrimUpper),
+            '<' => TokenKind::Op(BinaryOp::Lt),
+            '>' if self.accept('=') => TokenKind::Op(BinaryOp::Ge),
+            '>' if self.accept('/') => TokenKind::Op(BinaryOp::TrimLower),
+            '>' => TokenKind::Op(BinaryOp::Gt),
             '0'..='9' => return self.number_or_duration(),
             '.' if self.peek().is_some_and(|c| c.is_ascii_digit()) => return self.number_or_duration(),
             '"' | '\'' | '`' => return self.string(c),
@@ -137,7 +137,7 @@ impl<'a> Lexer<'a> {
             ')' => return self.right_paren(),
             '{' => {
                 self.in_braces = true;
-                Kind::LeftBrace
+                TokenKind::LeftBrace
             }
             '[' => return self.left_bracket(),
             ']' => return self.right_bracket(),
@@ -150,15 +150,15 @@ impl<'a> Lexer<'a> {
 
     fn end_of_input(&self) -> LexResult {
         match (self.paren_depth, self.in_brackets) {
-            (0, false) => Ok(Kind::Eof),
+            (0, false) => Ok(TokenKind::Eof),
             (0, true) => Err(self.error("unclosed left bracket")),
             _ => Err(self.error("unclosed left parenthesis")),
         }
     }
 
-    fn left_paren(&mut self) -> Kind {
+    fn left_paren(&mut self) -> TokenKind {
         self.paren_depth += 1;
-        Kind::LeftParen
+        TokenKind::LeftParen
     }
 
     fn right_paren(&mut self) -> LexResult {
@@ -166,7 +166,7 @@ impl<'a> Lexer<'a> {
             return Err(self.error_after_token("unexpected right parenthesis ')'".to_owned()));
         };
         self.paren_depth = depth;
-        Ok(Kind::RightParen)
+        Ok(TokenKind::RightParen)
     }
 
     fn left_bracket(&mut self) -> LexResult {
@@ -177,7 +177,7 @@ impl<'a> Lexer<'a> {
         self.before_duration = true;
         self.got_duration = false;
         self.got_colon = false;
-        Ok(Kind::LeftBracket)
+        Ok(TokenKind::LeftBracket)
     }
 
     fn right_bracket(&mut self) -> LexResult {
@@ -186,7 +186,7 @@ impl<'a> Lexer<'a> {
         }
         self.in_brackets = false;
         self.before_duration = false;
-        Ok(Kind::RightBracket)
+        Ok(TokenKind::RightBracket)
     }
 
     /// Scans a colon or a duration function after the first number in brackets.
@@ -196,7 +196,7 @@ impl<'a> Lexer<'a> {
                 return Err(self.error("unexpected colon ':'"));
             }
             self.got_colon = true;
-            return Ok(Kind::Colon);
+            return Ok(TokenKind::Colon);
         }
         self.duration_function()
             .ok_or_else(|| self.error(format!("unexpected character: {}, expected ':'", quoted_char(Some(first)))))
@@ -211,13 +211,13 @@ impl<'a> Lexer<'a> {
             ':' => return self.colon_before_number(),
             '(' => self.left_paren(),
             ')' => return self.right_paren(),
-            '+' => Kind::Op(BinaryOp::Add),
-            '-' => Kind::Op(BinaryOp::Sub),
-            '*' => Kind::Op(BinaryOp::Mul),
-            '/' => Kind::Op(BinaryOp::Div),
-            '%' => Kind::Op(BinaryOp::Mod),
-            '^' => Kind::Op(BinaryOp::Pow),
-            ',' => Kind::Comma,
+            '+' => TokenKind::Op(BinaryOp::Add),
+            '-' => TokenKind::Op(BinaryOp::Sub),
+            '*' => TokenKind::Op(BinaryOp::Mul),
+            '/' => TokenKind::Op(BinaryOp::Div),
+            '%' => TokenKind::Op(BinaryOp::Mod),
+            '^' => TokenKind::Op(BinaryOp::Pow),
+            ',' => TokenKind::Comma,
             '0'..='9' => return self.number_or_duration(),
             '.' if self.peek().is_some_and(|c| c.is_ascii_digit()) => return self.number_or_duration(),
             _ => {
@@ -236,11 +236,11 @@ impl<'a> Lexer<'a> {
             return Err(self.error_after_token("unexpected repeated colon in duration expression".to_owned()));
         }
         self.got_colon = true;
-        Ok(Kind::Colon)
+        Ok(TokenKind::Colon)
     }
 
     /// Scans the rest of `step`, `range`, `min_of` or `max_of`.
-    fn duration_function(&mut self) -> Option<Kind> {
+    fn duration_function(&mut self) -> Option<TokenKind> {
         while self.peek().is_some_and(is_alpha) {
             self.pos += 1;
         }
@@ -252,18 +252,18 @@ impl<'a> Lexer<'a> {
             _ => return None,
         };
         self.got_duration = true;
-        Some(Kind::Word(word))
+        Some(TokenKind::Word(word))
     }
 
     fn inside_braces(&mut self) -> LexResult {
         let Some(c) = self.bump() else { return Err(self.error("unexpected end of input inside braces")) };
         Ok(match c {
-            ',' => Kind::Comma,
+            ',' => TokenKind::Comma,
             '"' | '\'' | '`' => return self.string(c),
-            '=' if self.accept('~') => Kind::EqualRegex,
-            '=' => Kind::Assign,
-            '!' if self.accept('~') => Kind::NotEqualRegex,
-            '!' if self.accept('=') => Kind::Op(BinaryOp::Ne),
+            '=' if self.accept('~') => TokenKind::EqualRegex,
+            '=' => TokenKind::Assign,
+            '!' if self.accept('~') => TokenKind::NotEqualRegex,
+            '!' if self.accept('=') => TokenKind::Op(BinaryOp::Ne),
             '!' => {
                 let next = quoted_char(self.peek());
                 return Err(self.error(format!("unexpected character after '!' inside braces: {next}")));
@@ -271,13 +271,13 @@ impl<'a> Lexer<'a> {
             '{' => return Err(self.error("unexpected left brace '{'")),
             '}' => {
                 self.in_braces = false;
-                Kind::RightBrace
+                TokenKind::RightBrace
             }
             _ if is_alpha(c) => {
                 while self.peek().is_some_and(is_alphanumeric) {
                     self.pos += 1;
                 }
-                Kind::Identifier
+                TokenKind::Identifier
             }
             _ => return Err(self.error(format!("unexpected character inside braces: {}", quoted_char(Some(c))))),
         })
@@ -288,14 +288,14 @@ impl<'a> Lexer<'a> {
             self.pos += 1;
         }
         let word = &self.text[self.start..self.pos];
-        Ok(match Kind::of_word(&word.to_ascii_lowercase()) {
+        Ok(match TokenKind::of_word(&word.to_ascii_lowercase()) {
             // These recent keywords are also in use as metric names, so they are keywords only before `(`.
-            Some(Kind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)) if !self.paren_follows() => {
-                Kind::Identifier
+            Some(TokenKind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)) if !self.paren_follows() => {
+                TokenKind::Identifier
             }
             Some(kind) => kind,
-            None if word.contains(':') => Kind::MetricIdentifier,
-            None => Kind::Identifier,
+            None if word.contains(':') => TokenKind::MetricIdentifier,
+            None => TokenKind::Identifier,
         })
     }
 

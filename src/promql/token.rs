@@ -10,12 +10,12 @@ use crate::model::labels::Quoted;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Token {
-    pub kind: Kind,
+    pub kind: TokenKind,
     pub span: Span,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TokenKind {
     Eof,
     Comma,
     Colon,
@@ -76,7 +76,7 @@ impl Keyword {
     }
 }
 
-impl Kind {
+impl TokenKind {
     /// Classifies a lower-case word; `None` for an ordinary identifier.
     pub(super) fn of_word(word: &str) -> Option<Self> {
         Some(match word {
@@ -151,15 +151,17 @@ impl Token {
     pub(super) fn describe(self, query: &str) -> String {
         let text = self.text(query);
         match self.kind {
-            Kind::Eof => "end of input".to_owned(),
-            Kind::Identifier => format!("identifier {}", Quoted(text)),
-            Kind::MetricIdentifier => format!("metric identifier {}", Quoted(text)),
-            Kind::String => format!("string {}", shortened(text)),
-            Kind::Number => format!("number {}", shortened(text)),
-            Kind::Duration => format!("duration {}", shortened(text)),
-            Kind::Op(_) | Kind::EqualRegex | Kind::NotEqualRegex | Kind::At => format!("<op:{text}>"),
-            Kind::Aggregate(_) => format!("<aggr:{text}>"),
-            Kind::Word(word) if !word.is_function() => format!("<{text}>"),
+            TokenKind::Eof => "end of input".to_owned(),
+            TokenKind::Identifier => format!("identifier {}", Quoted(text)),
+            TokenKind::MetricIdentifier => format!("metric identifier {}", Quoted(text)),
+            TokenKind::String => format!("string {}", shortened(text)),
+            TokenKind::Number => format!("number {}", shortened(text)),
+            TokenKind::Duration => format!("duration {}", shortened(text)),
+            TokenKind::Op(_) | TokenKind::EqualRegex | TokenKind::NotEqualRegex | TokenKind::At => {
+                format!("<op:{text}>")
+            }
+            TokenKind::Aggregate(_) => format!("<aggr:{text}>"),
+            TokenKind::Word(word) if !word.is_function() => format!("<{text}>"),
             _ => Quoted(text).to_string(),
         }
     }

@@ -26,7 +26,7 @@ use parking_lot::{Mutex, RwLockReadGuard};
 
 use super::budget::QueryBudget;
 use super::error::storage_error;
-use super::partitions::Partitions;
+use super::partitions::ShardSubset;
 use super::querier::Querier;
 use super::remote::heads_client::RemotePart;
 use super::remote::wire::HeadQuery;
@@ -92,7 +92,7 @@ pub(super) struct LocalShards {
     /// Whether this node has applied everything meta committed before the query began.
     current: bool,
     /// Restricts the read to these partitions.
-    pub(super) only: Option<Partitions>,
+    pub(super) only: Option<ShardSubset>,
     /// Set if the client allows a partial response.
     pub(super) gaps: Option<Arc<MissingData>>,
 }
@@ -108,7 +108,7 @@ impl LocalShards {
     }
 
     /// Restricts reads to some partitions; `None` unless all of them are local.
-    pub(super) fn restricted(&self, only: Partitions) -> Option<Self> {
+    pub(super) fn restricted(&self, only: ShardSubset) -> Option<Self> {
         let all_here = only.shards().all(|shard| self.has(only.group(shard)));
         let is_wanted = |(epoch, shard)| epoch == only.map.epoch && only.has(shard);
         let wanted = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);

@@ -61,7 +61,7 @@ fn run_of(mut group: Vec<SampleRun>) -> Box<dyn SampleCursor> {
         return only.cursor;
     }
     group.sort_by_key(|p| p.rank);
-    Box::new(Overlap { last: None, inputs: group.into_iter().map(|p| MergeInput::new(p.cursor)).collect() })
+    Box::new(Overlap { last: None, inputs: group.into_iter().map(|p| BufferedCursor::new(p.cursor)).collect() })
 }
 
 /// Concatenates disjoint runs; the next run is at the end of `rest`.
@@ -93,14 +93,14 @@ impl SampleCursor for Chain {
     }
 }
 
-struct MergeInput {
+struct BufferedCursor {
     cursor: Box<dyn SampleCursor>,
     columns: Columns,
     at: usize,
     histogram_at: usize,
 }
 
-impl MergeInput {
+impl BufferedCursor {
     fn new(cursor: Box<dyn SampleCursor>) -> Self {
         Self { cursor, columns: Columns::default(), at: 0, histogram_at: 0 }
     }
@@ -140,7 +140,7 @@ impl MergeInput {
 
 /// Merges runs that overlap in time; `inputs` is sorted by rank.
 struct Overlap {
-    inputs: Vec<MergeInput>,
+    inputs: Vec<BufferedCursor>,
     /// The input that supplied the previous sample.
     last: Option<usize>,
 }
@@ -174,7 +174,7 @@ impl SampleCursor for Overlap {
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {
-        let inputs = self.inputs.iter().map(|input| MergeInput::new(input.cursor.fork())).collect();
+        let inputs = self.inputs.iter().map(|input| BufferedCursor::new(input.cursor.fork())).collect();
         Box::new(Self { inputs, last: None })
     }
 }

@@ -10,13 +10,13 @@ use crate::raft::GroupId;
 
 /// A subset of an epoch's shards.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Partitions {
+pub(super) struct ShardSubset {
     pub(super) map: ShardMap,
     /// Indexed by shard id.
     chosen: Box<[bool]>,
 }
 
-impl Partitions {
+impl ShardSubset {
     /// Selects the shards of `map` for which `chosen` returns true.
     pub(super) fn of(map: ShardMap, chosen: impl Fn(ShardId) -> bool) -> Self {
         Self { map, chosen: map.ids().map(chosen).collect() }

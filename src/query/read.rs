@@ -173,7 +173,7 @@ fn send_chunks(
 ) -> Result<(), Error> {
     let mut columns = Columns::default();
     for mut series in found.series {
-        let mut frame = Frame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
+        let mut frame = ChunkFrame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
         let mut packer = PrometheusEncoder::default();
         for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             let t = columns.timestamps[i];
@@ -214,14 +214,14 @@ fn send(
 }
 
 /// Buffered chunks of one series.
-struct Frame {
+struct ChunkFrame {
     labels: Vec<wire::Label>,
     chunks: Vec<wire::Chunk>,
     bytes: usize,
     query_index: i64,
 }
 
-impl Frame {
+impl ChunkFrame {
     fn push(&mut self, chunk: PrometheusChunk) {
         self.bytes += chunk.bytes.len();
         let PrometheusChunk { min_t, max_t, encoding, bytes } = chunk;

@@ -32,7 +32,7 @@ use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::error::storage_error;
 use super::gather::{SERIES_BYTES, SeriesCollector};
 use super::heads::{HeadRead, LocalShards, MissingData};
-use super::partitions::{Partitioner, Partitions, only_map};
+use super::partitions::{Partitioner, ShardSubset, only_map};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::selections::Selections;
@@ -274,7 +274,7 @@ impl Source for RestrictedSource<'_> {
         if !self.requests.iter().any(|r| std::ptr::eq(*r, request)) {
             return self.source.select(request);
         }
-        if self.local.only.as_ref().is_some_and(Partitions::is_empty) {
+        if self.local.only.as_ref().is_some_and(ShardSubset::is_empty) {
             return Box::pin(async { Ok(SeriesSet::default()) });
         }
         let reading = querier.select(&self.local, tenant, request, budget);

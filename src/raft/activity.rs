@@ -1,6 +1,6 @@
 //! Detects idle groups, and switches a replica's Raft timers on and off.
 //!
-//! *Invariants:* two equal [`Activity`] values mean that this replica saw no proposal, apply, vote, membership change
+//! *Invariants:* two equal [`ReplicaActivity`] values mean that this replica saw no proposal, apply, vote, membership change
 //! or candidacy in between. Candidacies count because a candidate may have lost entries that a quiesced replica still
 //! has, and the election cannot succeed until that replica wakes.
 //!
@@ -15,7 +15,7 @@ use super::types::{LogId, Vote};
 
 /// An opaque record of a replica's progress, used only for comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Activity {
+pub struct ReplicaActivity {
     vote: Vote,
     leader: Option<u64>,
     last: Option<LogId>,
@@ -25,7 +25,7 @@ pub struct Activity {
 }
 
 impl Group {
-    pub fn activity(&self) -> Activity {
+    pub fn activity(&self) -> ReplicaActivity {
         let (vote, leader, members) = {
             let server = self.inner.raft.server_metrics();
             let server = server.borrow_watched();
@@ -34,7 +34,7 @@ impl Group {
         let data = self.inner.raft.data_metrics();
         let data = data.borrow_watched();
         let candidacies = self.inner.candidacies.load(Ordering::Relaxed);
-        Activity { vote, leader, last: data.last_log, applied: data.last_applied, members, candidacies }
+        ReplicaActivity { vote, leader, last: data.last_log, applied: data.last_applied, members, candidacies }
     }
 
     /// Whether this leader has applied its entire log and replicated it to every member; `false` on a non-leader.

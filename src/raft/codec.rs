@@ -19,7 +19,7 @@ pub(crate) const MAX_COUNTER: u64 = 1 << 62;
 
 /// The payload of a group's checkpoint frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Checkpoint {
+pub(crate) struct GroupCheckpoint {
     pub(crate) replica: u64,
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
@@ -31,9 +31,9 @@ pub(crate) fn log_id(term: u64, node: u64, index: u64) -> LogId {
 }
 
 /// A cursor over a buffer; every getter returns `None` if the buffer is too short.
-pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ByteCursor<'a>(pub(crate) &'a [u8]);
 
-impl Input<'_> {
+impl ByteCursor<'_> {
     pub(crate) fn u8(&mut self) -> Option<u8> {
         let (first, rest) = self.0.split_first()?;
         self.0 = rest;
@@ -113,7 +113,7 @@ pub(crate) fn put_voters(out: &mut Vec<u8>, configs: &[BTreeSet<u64>]) {
 }
 
 /// Reads what [`put_voters`] wrote.
-pub(crate) fn voters(input: &mut Input<'_>) -> Option<Vec<BTreeSet<u64>>> {
+pub(crate) fn voters(input: &mut ByteCursor<'_>) -> Option<Vec<BTreeSet<u64>>> {
     let mut configs = Vec::new();
     for _ in 0..input.count(4)? {
         let mut config = BTreeSet::new();
@@ -137,7 +137,7 @@ pub(crate) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
 }
 
 /// Reads what [`put_membership`] wrote.
-pub(crate) fn membership(input: &mut Input<'_>) -> Option<Membership> {
+pub(crate) fn membership(input: &mut ByteCursor<'_>) -> Option<Membership> {
     if input.u8()? != VERSION {
         return None;
     }
@@ -158,15 +158,15 @@ pub(crate) fn put_snapshot_meta(out: &mut Vec<u8>, last: Option<&LogId>, members
 
 /// Reads what [`put_snapshot_meta`] wrote.
 pub(crate) fn snapshot_meta(bytes: &[u8]) -> Option<(Option<LogId>, StoredMembership)> {
-    let mut input = Input(bytes);
-    let last = input.option(Input::log_id)?;
-    let at = input.option(Input::log_id)?;
+    let mut input = ByteCursor(bytes);
+    let last = input.option(ByteCursor::log_id)?;
+    let at = input.option(ByteCursor::log_id)?;
     // An uninitialised group has no voter set, which `Membership::new` rejects.
     let members = if at.is_none() { Membership::default() } else { membership(&mut input)? };
     Some((last, StoredMembership::new(at, members)))
 }
 
-pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &Checkpoint) {
+pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &GroupCheckpoint) {
     out.push(VERSION);
     out.extend_from_slice(&checkpoint.replica.to_le_bytes());
     match &checkpoint.vote {
@@ -181,16 +181,16 @@ pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &Checkpoint) {
 }
 
 /// Reads what [`put_checkpoint`] wrote.
-pub(crate) fn checkpoint(bytes: &[u8]) -> Option<Checkpoint> {
-    let mut input = Input(bytes);
+pub(crate) fn checkpoint(bytes: &[u8]) -> Option<GroupCheckpoint> {
+    let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {
         return None;
     }
     let replica = input.u64()?;
-    let vote = input.option(Input::vote)?;
-    let (purged, committed) = (input.option(Input::log_id)?, input.option(Input::log_id)?);
+    let vote = input.option(ByteCursor::vote)?;
+    let (purged, committed) = (input.option(ByteCursor::log_id)?, input.option(ByteCursor::log_id)?);
     input.end()?;
-    Some(Checkpoint { replica, vote, purged, committed })
+    Some(GroupCheckpoint { replica, vote, purged, committed })
 }
 
 #[cfg(test)]
@@ -221,7 +221,7 @@ mod tests {
             prop_assert_eq!(snapshot_meta(&out), Some((last, stored)));
 
             let vote = Some(Vote { leader_id: LeaderId { term, node_id: replica }, committed });
-            let check = Checkpoint { replica, vote, purged, committed: last };
+            let check = GroupCheckpoint { replica, vote, purged, committed: last };
             let mut out = Vec::new();
             put_checkpoint(&mut out, &check);
             prop_assert_eq!(checkpoint(&out), Some(check));
@@ -231,7 +231,7 @@ mod tests {
         fn survives_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             snapshot_meta(&bytes);
             checkpoint(&bytes);
-            membership(&mut Input(&bytes));
+            membership(&mut ByteCursor(&bytes));
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 
-use super::codec::{self, Input, MAX_COUNTER, log_id};
+use super::codec::{self, ByteCursor, MAX_COUNTER, log_id};
 use super::types::{Command, Entry, GroupId, LogId, Payload};
 
 /// Bytes before a frame's payload.
@@ -191,7 +191,7 @@ pub(crate) fn claimed_batch(bytes: &[u8]) -> Option<u64> {
 
 /// Parses the frame at the start of `bytes`; `None` unless it is intact and belongs to segment `segment`.
 pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
-    let mut input = Input(bytes);
+    let mut input = ByteCursor(bytes);
     let (payload, sum) = (input.u32()? as usize, input.u32()?);
     let kind = FrameKind::of(input.u8()?)?;
     let end = HEADER.checked_add(payload)?;
@@ -212,7 +212,7 @@ impl Frame<'_> {
         let payload = match self.head.kind {
             FrameKind::Blank => Payload::Blank,
             FrameKind::Normal => Payload::Normal(Command(copy(self.payload))),
-            FrameKind::Membership => Payload::Membership(codec::membership(&mut Input(self.payload))?),
+            FrameKind::Membership => Payload::Membership(codec::membership(&mut ByteCursor(self.payload))?),
             _ => return None,
         };
         Some(Entry { log_id: self.head.log_id()?, payload })

@@ -37,7 +37,7 @@ use super::state_machine::StateMachine;
 use super::store::LogStore;
 use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
-use super::writer::WriterOptions;
+use super::writer::LogWriterOptions;
 use crate::env::disk::{self, Disk};
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
@@ -140,7 +140,7 @@ impl Host {
     ) -> Result<Self, RaftError> {
         let config = Arc::new(raft_config(&options)?);
         let shared = LogContext::new(clock, metrics);
-        let writer = WriterOptions {
+        let writer = LogWriterOptions {
             segment_bytes: options.segment_bytes,
             log_bytes: options.snapshot_log_bytes,
             cache_bytes: options.cache_bytes,

@@ -31,7 +31,7 @@ use super::index::{EntrySlot, FrameLocation, GroupLog, GroupState};
 use super::recover;
 use super::segment::Segments;
 use super::types::{Entry, GroupId, LogId, Vote, next_index};
-use super::writer::{LogOp, LogOpKind, WriteCallback, Writer, WriterOptions};
+use super::writer::{LogOp, LogOpKind, LogWriter, LogWriterOptions, WriteCallback};
 use crate::env::Disk;
 
 /// Maximum bytes of entries carried over at once.
@@ -52,7 +52,7 @@ impl Log {
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         dir: PathBuf,
-        options: WriterOptions,
+        options: LogWriterOptions,
         shared: Arc<LogContext>,
     ) -> Result<Arc<Self>, RaftError> {
         disk.create_dir(&dir).map_err(RaftError::disk(format!("create log directory {}", dir.display())))?;
@@ -67,7 +67,8 @@ impl Log {
             );
         }
         let groups = recovered.groups;
-        let begun = Writer::start(segments, options, shared.clone(), &groups, recovered.segments, recovered.last_batch);
+        let begun =
+            LogWriter::start(segments, options, shared.clone(), &groups, recovered.segments, recovered.last_batch);
         let writer = begun.map_err(RaftError::disk(format!("begin a log segment in {}", dir.display())))?;
         let (queue, ops) = mpsc::channel();
         let thread = match wake.clone() {

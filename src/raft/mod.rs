@@ -54,7 +54,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use activity::Activity;
+pub use activity::ReplicaActivity;
 pub use error::RaftError;
 pub use group::{AppliedEntry, Group};
 pub use host::{Bootstrap, Host, HostOptions};

@@ -15,7 +15,7 @@ use futures::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 
-use super::codec::{self, Input};
+use super::codec::{self, ByteCursor};
 use super::group::Group;
 use super::host::Host;
 use super::types::{GroupId, LogId, Vote};
@@ -197,14 +197,14 @@ fn encode(statuses: &[ReplicaStatus]) -> Bytes {
 }
 
 fn decode(bytes: &[u8]) -> Option<Vec<ReplicaStatus>> {
-    let mut input = Input(bytes);
+    let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {
         return None;
     }
     let mut statuses = Vec::new();
     for _ in 0..input.count(MIN_STATUS_BYTES)? {
         let (group, replica, vote) = (GroupId(input.u64()?), input.u64()?, input.vote()?);
-        let lead = match input.option(Input::log_id)? {
+        let lead = match input.option(ByteCursor::log_id)? {
             Some(committed) => Some(LeaderStatus { committed, voters: codec::voters(&mut input)? }),
             None => None,
         };

@@ -24,7 +24,7 @@ use super::state_machine::SnapshotWriter;
 use super::types::{
     Command, GroupId, LeaderId, LogId, Membership, Payload, Peer, SnapshotMeta, StoredMembership, Vote, next_index,
 };
-use super::writer::WriterOptions;
+use super::writer::LogWriterOptions;
 use crate::env::{Clock, Disk, DiskFile};
 use crate::model::ids::NodeId;
 
@@ -288,7 +288,7 @@ impl NewLog {
         clock: Arc<dyn Clock>,
         metrics: Metrics,
     ) -> Result<Self, RaftError> {
-        let options = WriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
+        let options = LogWriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
         let (shared, snapshots) = (LogContext::new(clock, metrics), dir.join("snapshots"));
         let made = disk.create_dir(&snapshots);
         made.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::codec::Input;
+use super::codec::ByteCursor;
 use super::error::RaftError;
 use crate::env::{Disk, DiskFile};
 
@@ -49,11 +49,11 @@ impl SegmentHeader {
     /// Reads a header; `None` if it is damaged.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let covered = bytes.get(..HEADER - 8)?;
-        let mut input = Input(bytes.get(HEADER - 8..HEADER)?);
+        let mut input = ByteCursor(bytes.get(HEADER - 8..HEADER)?);
         if input.u32()? != crc32fast::hash(covered) || input.u32()? != 0 || covered.get(..8)? != MAGIC {
             return None;
         }
-        let mut input = Input(covered.get(8..)?);
+        let mut input = ByteCursor(covered.get(8..)?);
         Some(Self { number: input.counter()?, previous_end: input.u64()?, previous_batch: input.counter()? })
     }
 }

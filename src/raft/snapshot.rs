@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use parking_lot::Mutex;
 
-use super::codec::{self, Input};
+use super::codec::{self, ByteCursor};
 use super::context::{FULL_DISK_RETRY, LogContext};
 use super::error::RaftError;
 use super::types::{GroupId, SnapshotMeta, next_index};
@@ -310,12 +310,12 @@ impl SnapshotFile {
         let (mut head, mut tail) = ([0; HEADER_BYTES], [0; TRAILER_BYTES]);
         file.read_exact_at(0, &mut head).map_err(disk_error())?;
         file.read_exact_at(len - TRAILER_BYTES as u64, &mut tail).map_err(disk_error())?;
-        let numbers = |mut i: Input<'_>| Some((i.u64()?, i.u32()?, i.u32()?));
-        let (owner, meta_bytes, meta_crc) = numbers(Input(&head[8..])).ok_or_else(|| corrupt("too short"))?;
+        let numbers = |mut i: ByteCursor<'_>| Some((i.u64()?, i.u32()?, i.u32()?));
+        let (owner, meta_bytes, meta_crc) = numbers(ByteCursor(&head[8..])).ok_or_else(|| corrupt("too short"))?;
         if head[..8] != *MAGIC || owner != group.0 {
             return Err(corrupt("not a snapshot of this group"));
         }
-        let (body_bytes, body_crc, _) = numbers(Input(&tail)).ok_or_else(|| corrupt("too short"))?;
+        let (body_bytes, body_crc, _) = numbers(ByteCursor(&tail)).ok_or_else(|| corrupt("too short"))?;
         let body_at = HEADER_BYTES as u64 + u64::from(meta_bytes);
         if Some(len) != body_at.checked_add(body_bytes).and_then(|n| n.checked_add(TRAILER_BYTES as u64)) {
             return Err(corrupt("length does not match its parts"));

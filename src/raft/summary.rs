@@ -14,7 +14,7 @@ use super::index::GroupLog;
 use super::log::Log;
 use super::metrics::Metrics;
 use super::types::{GroupId, Payload, ReplicaId};
-use super::writer::WriterOptions;
+use super::writer::LogWriterOptions;
 use crate::env::{Clock, Disk};
 
 /// Bytes of entries read at once.
@@ -47,7 +47,7 @@ pub fn read_log(
     clock: Arc<dyn Clock>,
     metrics: Metrics,
 ) -> Result<Vec<GroupSummary>, RaftError> {
-    let options = WriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
+    let options = LogWriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
     let log = Log::open(disk, dir.clone(), options, LogContext::new(clock, metrics))?;
     let summaries = log.groups().iter().map(|group| summary(&log, group, &dir)).collect();
     log.close();

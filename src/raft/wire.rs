@@ -10,7 +10,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 
-use super::codec::{self, Input};
+use super::codec::{self, ByteCursor};
 use super::types::{Command, Entry, LeaderId, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 
 const VERSION: u8 = 1;
@@ -84,14 +84,14 @@ impl RaftRequest {
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input(bytes);
+        let mut input = ByteCursor(bytes);
         if input.u8()? != VERSION {
             return None;
         }
         let raft_request = match input.u8()? {
             1 => {
-                let (vote, prev_log_id) = (input.vote()?, input.option(Input::log_id)?);
-                let leader_commit = input.option(Input::log_id)?;
+                let (vote, prev_log_id) = (input.vote()?, input.option(ByteCursor::log_id)?);
+                let leader_commit = input.option(ByteCursor::log_id)?;
                 let entries =
                     (0..input.count(ENTRY_HEADER_BYTES)?).map(|_| entry(&mut input, bytes)).collect::<Option<_>>()?;
                 Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
@@ -100,7 +100,7 @@ impl RaftRequest {
             3 => Self::PreVote(vote_request(&mut input)?),
             4 => {
                 let (from, to) = (input.vote()?, input.u64()?);
-                Self::Transfer(TransferLeaderRequest::new(from, to, input.option(Input::log_id)?))
+                Self::Transfer(TransferLeaderRequest::new(from, to, input.option(ByteCursor::log_id)?))
             }
             _ => return None,
         };
@@ -143,18 +143,18 @@ impl RaftResponse {
     }
 
     pub(crate) fn decode(bytes: &Bytes) -> Option<Self> {
-        let mut input = Input(bytes);
+        let mut input = ByteCursor(bytes);
         if input.u8()? != VERSION {
             return None;
         }
         let reply = match input.u8()? {
             1 => Self::Append(AppendEntriesResponse::Success),
-            2 => Self::Append(AppendEntriesResponse::PartialSuccess(input.option(Input::log_id)?)),
+            2 => Self::Append(AppendEntriesResponse::PartialSuccess(input.option(ByteCursor::log_id)?)),
             3 => Self::Append(AppendEntriesResponse::Conflict),
             4 => Self::Append(AppendEntriesResponse::HigherVote(input.vote()?)),
             5 => {
                 let (vote, vote_granted) = (input.vote()?, input.u8()? == 1);
-                Self::Vote(VoteResponse { vote, vote_granted, last_log_id: input.option(Input::log_id)? })
+                Self::Vote(VoteResponse { vote, vote_granted, last_log_id: input.option(ByteCursor::log_id)? })
             }
             6 => Self::Transfer(Ok(())),
             7 => {
@@ -179,7 +179,7 @@ pub(crate) fn put_snapshot_head(vote: &Vote, meta: &SnapshotMeta) -> Bytes {
 
 /// Reads what [`put_snapshot_head`] wrote.
 pub(crate) fn snapshot_head(bytes: &Bytes) -> Option<(Vote, SnapshotMeta)> {
-    let mut input = Input(bytes);
+    let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {
         return None;
     }
@@ -195,8 +195,8 @@ fn put_vote_request(out: &mut Vec<u8>, kind: u8, request: &VoteRequest<TypeConfi
     out.push(u8::from(request.leadership_transfer));
 }
 
-fn vote_request(input: &mut Input<'_>) -> Option<VoteRequest<TypeConfig>> {
-    let mut request = VoteRequest::new(input.vote()?, input.option(Input::log_id)?);
+fn vote_request(input: &mut ByteCursor<'_>) -> Option<VoteRequest<TypeConfig>> {
+    let mut request = VoteRequest::new(input.vote()?, input.option(ByteCursor::log_id)?);
     request.leadership_transfer = input.u8()? == 1;
     Some(request)
 }
@@ -225,7 +225,7 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
     }
 }
 
-fn entry(input: &mut Input<'_>, message: &Bytes) -> Option<Entry> {
+fn entry(input: &mut ByteCursor<'_>, message: &Bytes) -> Option<Entry> {
     let log_id = input.log_id()?;
     let (kind, len) = (input.u8()?, input.u32()? as usize);
     let at = message.len() - input.0.len();
@@ -236,7 +236,7 @@ fn entry(input: &mut Input<'_>, message: &Bytes) -> Option<Entry> {
         0 if len == 0 => Payload::Blank,
         1 => Payload::Normal(Command(message.slice(at..at + len))),
         2 => {
-            let mut members = Input(payload);
+            let mut members = ByteCursor(payload);
             let membership = codec::membership(&mut members)?;
             members.end()?;
             Payload::Membership(membership)

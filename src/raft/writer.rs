@@ -16,7 +16,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, oneshot};
 
-use super::codec::{self, Checkpoint};
+use super::codec::{self, GroupCheckpoint};
 use super::context::{LogContext, LogUsage};
 use super::frame::{BatchBuf, FrameHeader, FrameKind, entry_size};
 use super::index::{EntrySlot, FrameLocation, GroupLog};
@@ -77,13 +77,13 @@ impl LogOp {
 /// A group's state as of the end of the log.
 struct GroupTail {
     group: Arc<GroupLog>,
-    check: Checkpoint,
+    check: GroupCheckpoint,
     /// One more than the last entry's index.
     next: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct WriterOptions {
+pub(crate) struct LogWriterOptions {
     pub(crate) segment_bytes: u64,
     /// Total size of all segments above which the oldest are due for deletion.
     pub(crate) log_bytes: u64,
@@ -91,10 +91,10 @@ pub(crate) struct WriterOptions {
     pub(crate) recycle: bool,
 }
 
-/// The writer's state; [`Writer::run`] is its thread.
-pub(crate) struct Writer {
+/// The writer's state; [`LogWriter::run`] is its thread.
+pub(crate) struct LogWriter {
     segments: Segments,
-    options: WriterOptions,
+    options: LogWriterOptions,
     shared: Arc<LogContext>,
     known: HashMap<GroupId, GroupTail>,
     /// Older segments, oldest first, with their lengths.
@@ -107,11 +107,11 @@ pub(crate) struct Writer {
     cached_bytes: u64,
 }
 
-impl Writer {
+impl LogWriter {
     /// Creates a writer that continues in a new segment after `old`. The segment is durable on return.
     pub(crate) fn start(
         segments: Segments,
-        options: WriterOptions,
+        options: LogWriterOptions,
         shared: Arc<LogContext>,
         groups: &[Arc<GroupLog>],
         old: Vec<(Arc<Segment>, u64)>,
@@ -153,7 +153,7 @@ impl Writer {
         }
     }
 
-    /// Like [`Writer::run`], for a disk with simulated latency: other tasks run between a write and its sync.
+    /// Like [`LogWriter::run`], for a disk with simulated latency: other tasks run between a write and its sync.
     pub(crate) async fn run_as_task(mut self, queue: Receiver<LogOp>, wake: Arc<Notify>) {
         let mut ops = Vec::new();
         let mut next = None;
@@ -420,8 +420,12 @@ fn gather(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mu
 impl GroupTail {
     fn of(group: &Arc<GroupLog>) -> Self {
         let state = group.state.lock();
-        let check =
-            Checkpoint { replica: group.replica, vote: state.vote, purged: state.purged, committed: state.committed };
+        let check = GroupCheckpoint {
+            replica: group.replica,
+            vote: state.vote,
+            purged: state.purged,
+            committed: state.committed,
+        };
         Self { group: group.clone(), check, next: state.next() }
     }
 }

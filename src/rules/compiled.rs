@@ -10,7 +10,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::alert::{ALERT_NAME, AlertTiming};
-use super::file::{Group, Rule, RuleKind};
+use super::file::{GroupSpec, Rule, RuleKind};
 use super::result::{RuleSample, template_value};
 use super::template::{Data, NeedsQuery, Strings, Template, TemplateQueryResults, string_map};
 use crate::model::{Labels, METRIC_NAME};
@@ -60,12 +60,12 @@ pub struct PresentAlert {
 
 impl CompiledRule {
     /// Compiles the rules of a group; an error names the rule.
-    pub fn compile_group(group: &Group, options: ParseOptions) -> Result<Vec<Self>, String> {
+    pub fn compile_group(group: &GroupSpec, options: ParseOptions) -> Result<Vec<Self>, String> {
         let compile = |rule: &Rule| Self::compile(group, rule, options).map_err(|e| format!("{}: {e}", rule.name()));
         group.rules.iter().map(compile).collect()
     }
 
-    fn compile(group: &Group, rule: &Rule, options: ParseOptions) -> Result<Self, String> {
+    fn compile(group: &GroupSpec, rule: &Rule, options: ParseOptions) -> Result<Self, String> {
         let query = Arc::new(parse(&rule.expr, options).map_err(|e| e.to_string())?);
         let mut labels = group.labels.clone();
         labels.extend(rule.labels.clone());

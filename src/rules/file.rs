@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use super::template::Template;
-use super::yaml::{self, Fields, Node, YamlDecoder, YamlPosition};
+use super::yaml::{self, Fields, YamlDecoder, YamlNode, YamlPosition};
 use crate::model::METRIC_NAME;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
 use crate::promql::{ParseOptions, parse};
 
 /// Rules that are evaluated in order on a shared schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Group {
+pub struct GroupSpec {
     /// Unique in its file.
     pub name: String,
     /// The evaluation interval; `None` uses the configured default.
@@ -89,7 +89,7 @@ pub(crate) struct RuleFile {
     /// The file's `namespace` field, if present.
     pub namespace: Option<String>,
     /// In the order of the file.
-    pub groups: Vec<Group>,
+    pub groups: Vec<GroupSpec>,
     /// Whether the file has further YAML documents. Only the first is read.
     pub has_more_documents: bool,
 }
@@ -123,7 +123,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
     let nodes = decoder.list(fields.get("groups"), "[]rulefmt.RuleGroup");
     let mut validator = RuleValidator { options, errors: Vec::new() };
-    let groups: Vec<Group> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
+    let groups: Vec<GroupSpec> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
     if let Err(reason) = decoder.finish() {
         // Prometheus decodes a file twice and reports this error both times.
         let again = if root.tag() == "!!map" { None } else { Some(reason.replace(FILE, "rulefmt.ruleGroups")) };
@@ -148,11 +148,11 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
 }
 
 /// Parses a single group in the format of the configuration API.
-pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<Group, String> {
+pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, String> {
     let (root, _) = yaml::parse(text)?;
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     let mut validator = RuleValidator { options, errors: Vec::new() };
-    let empty = Arc::new(Node { position: YamlPosition::default(), kind: yaml::YamlKind::Map(Vec::new()) });
+    let empty = Arc::new(YamlNode { position: YamlPosition::default(), kind: yaml::YamlKind::Map(Vec::new()) });
     let group = group(&mut decoder, &root.unwrap_or(empty), &mut validator);
     decoder.finish()?;
     let mut errors = validator.errors.concat();
@@ -166,14 +166,14 @@ fn position_prefix(position: YamlPosition) -> String {
     format!("{}:{}: ", position.line, position.column)
 }
 
-fn group(decoder: &mut YamlDecoder, node: &Node, validator: &mut RuleValidator) -> Group {
+fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> GroupSpec {
     let known =
         if validator.options.allows_mimir_fields { &GROUP_FIELDS[..] } else { &GROUP_FIELDS[..PROMETHEUS_FIELD_COUNT] };
     let fields = decoder.fields(node, GROUP, known);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
     let offset = fields.get("query_offset").or_else(|| fields.get("evaluation_delay"));
     let nodes = decoder.list(fields.get("rules"), "[]rulefmt.Rule");
-    let mut group = Group {
+    let mut group = GroupSpec {
         name: decoder.text(fields.get("name")),
         interval_ms: decoder.duration(fields.get("interval")).filter(|ms| *ms > 0),
         query_offset_ms: decoder.duration(offset),
@@ -204,7 +204,7 @@ struct RuleError {
     detail: String,
 }
 
-fn rule(decoder: &mut YamlDecoder, node: &Node, validator: &RuleValidator) -> (Rule, Vec<RuleError>) {
+fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &RuleValidator) -> (Rule, Vec<RuleError>) {
     let fields = decoder.fields(node, RULE, &RULE_FIELDS);
     let (record, alert) = (decoder.text(fields.get("record")), decoder.text(fields.get("alert")));
     let (labels, expr) = (decoder.string_map(fields.get("labels")), decoder.text(fields.get("expr")));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::template::{Sample, TemplateQueryResult, Value, string_map};
+use super::template::{TemplateQueryResult, TemplateSample, TemplateValue, string_map};
 use crate::model::Labels;
 use crate::promql::exec::column;
 use crate::promql::exec::result::QueryValue;
@@ -29,10 +29,10 @@ pub(crate) fn rule_samples(value: QueryValue) -> Result<Vec<RuleSample>, String>
 }
 
 /// Converts a sample to a template value.
-pub(crate) fn template_value(value: &column::Sample) -> Value {
+pub(crate) fn template_value(value: &column::Sample) -> TemplateValue {
     match value {
-        column::Sample::Float(v) => Value::Float(*v),
-        column::Sample::Histogram(h) => Value::Histogram(histogram::text(h).into()),
+        column::Sample::Float(v) => TemplateValue::Float(*v),
+        column::Sample::Histogram(h) => TemplateValue::Histogram(histogram::text(h).into()),
     }
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn template_value(value: &column::Sample) -> Value {
 pub(crate) fn to_template_result(value: QueryValue) -> TemplateQueryResult {
     let sample = |one: RuleSample| {
         let labels = string_map(one.labels.iter());
-        Arc::new(Sample { labels, value: template_value(&one.value) })
+        Arc::new(TemplateSample { labels, value: template_value(&one.value) })
     };
     Ok(Arc::new(rule_samples(value)?.into_iter().map(sample).collect()))
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::file::{Group, Rule, RuleKind};
+use super::file::{GroupSpec, Rule, RuleKind};
 use crate::model::time::format_duration_ms;
 
 /// A serialisable rule group. Unset fields are omitted.
@@ -50,8 +50,8 @@ fn is_zero(n: &i64) -> bool {
     *n == 0
 }
 
-impl<'a> From<&'a Group> for SerializedGroup<'a> {
-    fn from(group: &'a Group) -> Self {
+impl<'a> From<&'a GroupSpec> for SerializedGroup<'a> {
+    fn from(group: &'a GroupSpec) -> Self {
         Self {
             name: &group.name,
             interval: group.interval_ms.map(format_duration_ms),

@@ -350,7 +350,7 @@ fn az(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::faulty::{Fault, FaultyStore, Op};
+    use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 
     #[tokio::test]
     async fn probe_detects_conditional_puts_in_directory_and_memory() {
@@ -365,10 +365,10 @@ mod tests {
     #[tokio::test]
     async fn tolerates_unsupported_conditional_puts_and_403_for_missing_objects() {
         for (fault, may_list) in [(Fault::NotImplemented, true), (Fault::Denied, true), (Fault::Denied, false)] {
-            let plan = move |op: Op, _: &Path| match op {
-                Op::Create if fault == Fault::NotImplemented => fault,
-                Op::Get if fault == Fault::Denied => fault,
-                Op::List if !may_list => Fault::Reject,
+            let plan = move |op: StoreOp, _: &Path| match op {
+                StoreOp::Create if fault == Fault::NotImplemented => fault,
+                StoreOp::Get if fault == Fault::Denied => fault,
+                StoreOp::List if !may_list => Fault::Reject,
                 _ => Fault::None,
             };
             let bucket = FaultyStore::over(Arc::new(InMemory::new()), plan);

@@ -21,7 +21,7 @@ use super::bucket::Bucket;
 
 /// The operation that is about to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Op {
+pub enum StoreOp {
     /// An overwriting put, or the start of a multipart one.
     Put,
     /// A put that requires the key to be absent.
@@ -54,7 +54,7 @@ pub enum Fault {
     DelayedWrite(Duration),
 }
 
-type FaultPlan = Box<dyn FnMut(Op, &Path) -> Fault + Send>;
+type FaultPlan = Box<dyn FnMut(StoreOp, &Path) -> Fault + Send>;
 type LatencyFn = Box<dyn Fn() -> Duration + Send + Sync>;
 /// Returns an object's modification time in Unix milliseconds, or `None` to keep the inner store's.
 type ModifiedAtFn = Arc<dyn Fn(&Path) -> Option<i64> + Send + Sync>;
@@ -70,14 +70,14 @@ pub struct FaultyStore {
 
 impl FaultyStore {
     /// Runs `plan` before every operation on `inner`.
-    pub fn over(inner: Arc<dyn ObjectStore>, plan: impl FnMut(Op, &Path) -> Fault + Send + 'static) -> Bucket {
+    pub fn over(inner: Arc<dyn ObjectStore>, plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static) -> Bucket {
         Self::with_latency(inner, plan, || Duration::ZERO)
     }
 
     /// Like [`FaultyStore::over`], but delays requests and responses by `latency`.
     pub fn with_latency(
         inner: Arc<dyn ObjectStore>,
-        plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
+        plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static,
         latency: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Bucket {
         Self::with_modified_times(inner, plan, latency, |_| None)
@@ -86,7 +86,7 @@ impl FaultyStore {
     /// Like [`FaultyStore::with_latency`], but listings report the modification times that `modified_at` returns.
     pub fn with_modified_times(
         inner: Arc<dyn ObjectStore>,
-        plan: impl FnMut(Op, &Path) -> Fault + Send + 'static,
+        plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static,
         latency: impl Fn() -> Duration + Send + Sync + 'static,
         modified_at: impl Fn(&Path) -> Option<i64> + Send + Sync + 'static,
     ) -> Bucket {
@@ -102,7 +102,7 @@ impl FaultyStore {
         }
     }
 
-    fn fault(&self, op: Op, key: &Path) -> Fault {
+    fn fault(&self, op: StoreOp, key: &Path) -> Fault {
         (self.plan.lock())(op, key)
     }
 }
@@ -126,7 +126,7 @@ impl fmt::Display for FaultyStore {
 #[async_trait::async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, key: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
-        let op = if options.mode == PutMode::Create { Op::Create } else { Op::Put };
+        let op = if options.mode == PutMode::Create { StoreOp::Create } else { StoreOp::Put };
         self.delay().await;
         let result = match self.fault(op, key) {
             Fault::None => self.inner.put_opts(key, payload, options).await,
@@ -158,7 +158,7 @@ impl ObjectStore for FaultyStore {
     }
 
     async fn put_multipart_opts(&self, key: &Path, options: PutMultipartOptions) -> Result<Box<dyn MultipartUpload>> {
-        match self.fault(Op::Put, key) {
+        match self.fault(StoreOp::Put, key) {
             Fault::None => self.inner.put_multipart_opts(key, options).await,
             _ => Err(injected_error("refused")),
         }
@@ -166,7 +166,7 @@ impl ObjectStore for FaultyStore {
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
         self.delay().await;
-        match self.fault(Op::Get, key) {
+        match self.fault(StoreOp::Get, key) {
             Fault::None => self.inner.get_opts(key, options).await,
             Fault::Denied => Err(Error::PermissionDenied { path: key.to_string(), source: "403 Forbidden".into() }),
             _ => Err(injected_error("refused")),
@@ -177,13 +177,13 @@ impl ObjectStore for FaultyStore {
         let plan = Arc::clone(&self.plan);
         let planned = keys.map(move |key| {
             let key = key?;
-            if (plan.lock())(Op::Delete, &key) == Fault::None { Ok(key) } else { Err(injected_error("refused")) }
+            if (plan.lock())(StoreOp::Delete, &key) == Fault::None { Ok(key) } else { Err(injected_error("refused")) }
         });
         self.inner.delete_stream(planned.boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        match self.fault(Op::List, prefix.unwrap_or(&Path::default())) {
+        match self.fault(StoreOp::List, prefix.unwrap_or(&Path::default())) {
             Fault::None => {
                 let modified_at = Arc::clone(&self.modified_at);
                 let dated = move |mut object: ObjectMeta| {

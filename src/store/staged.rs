@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use super::layout;
 
 #[derive(Debug, Default)]
-pub(crate) struct Removed {
+pub(crate) struct RemovalStats {
     /// Number of staging files deleted.
     pub files: u64,
     /// The last path that could not be inspected or deleted, with its error.
@@ -19,8 +19,8 @@ pub(crate) struct Removed {
 }
 
 /// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
-pub(crate) fn remove(bucket: &Path, before_ms: i64) -> Removed {
-    let (mut removed, mut pending) = (Removed::default(), vec![bucket.join(layout::TABLES)]);
+pub(crate) fn remove(bucket: &Path, before_ms: i64) -> RemovalStats {
+    let (mut removed, mut pending) = (RemovalStats::default(), vec![bucket.join(layout::TABLES)]);
     while let Some(dir) = pending.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         // Ignore `NotFound`: files may be deleted concurrently.

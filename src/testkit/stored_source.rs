@@ -15,7 +15,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::script::Storage;
-use crate::block::{BlockReader, FileRef, Kind};
+use crate::block::{BlockReader, FileKind, FileRef};
 use crate::error::{self, Error};
 use crate::head::{Head, HeadOptions, Verdict};
 use crate::ingest::flush::blocks;
@@ -112,7 +112,7 @@ async fn open(block: blocks::FlushBlock) -> Result<BlockReader, Error> {
     let mut files = Vec::new();
     for (add, bytes) in block.files {
         let path = Path::from(add.file.relative());
-        let kind = Kind::parse(&add.file.kind).ok_or_else(|| failed(&"unknown kind of file"))?;
+        let kind = FileKind::parse(&add.file.kind).ok_or_else(|| failed(&"unknown kind of file"))?;
         store.put(&path, bytes.into()).await.map_err(|e| failed(&e))?;
         files.push(FileRef { kind, path, size: add.size });
     }

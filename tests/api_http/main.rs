@@ -23,14 +23,14 @@ use std::path::Path;
 use metrolith::config::{Config, Limits};
 use metrolith::env::{Clock, SystemClock};
 use metrolith::model::TenantId;
-use metrolith::node::Node;
+use metrolith::node::RunningNode;
 use metrolith::telemetry;
 use reqwest::{Client, Response};
 use serde_json::Value;
 
 /// An in-process node and its client.
 struct TestNode {
-    node: Node,
+    node: RunningNode,
     url: String,
     client: Client,
 }
@@ -59,7 +59,7 @@ impl TestNode {
             fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let mut config = Config::load(None, &|_| None, &flags).unwrap().config;
         config.overrides.extend(overrides.iter().map(|(t, limits)| (TenantId::new(t).unwrap(), limits.clone())));
-        let node = Node::start(config, telemetry::RootRegistry::new()).await.unwrap();
+        let node = RunningNode::start(config, telemetry::RootRegistry::new()).await.unwrap();
         let url = format!("http://{}", node.address());
         Self { node, url, client: Client::builder().no_proxy().build().unwrap() }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use metrolith::block::{BlockReader, FileRef, Kind};
+use metrolith::block::{BlockReader, FileKind, FileRef};
 use metrolith::config::Limits;
 use metrolith::model::{TenantId, stale_nan};
 use metrolith::proto::prometheus::{self as v1, metric_metadata::MetricType};
@@ -210,7 +210,7 @@ async fn starts_are_in_the_table(bucket: &std::path::Path, t: i64) {
     let mut starts = Vec::new();
     for block in table.blocks() {
         let file = |f: &store::catalog::snapshot::BlockFile| FileRef {
-            kind: Kind::parse(&f.kind).unwrap(),
+            kind: FileKind::parse(&f.kind).unwrap(),
             path: f.key.clone(),
             size: f.size,
         };

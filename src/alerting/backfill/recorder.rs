@@ -13,7 +13,7 @@ use crate::rules::compiled::CompiledRule;
 use crate::rules::result::RuleSample;
 
 /// Samples of a series by time.
-type Samples = BTreeMap<i64, Sample>;
+type RecordedSamples = BTreeMap<i64, Sample>;
 
 /// Tracks the series of a rule across consecutive time ranges.
 pub(super) struct Recorder<'a> {
@@ -28,7 +28,11 @@ impl<'a> Recorder<'a> {
     }
 
     /// Returns the samples of one time range. `steps` must directly follow those of the previous call.
-    pub(super) fn record(&mut self, result: QueryValue, steps: StepGrid) -> Result<BTreeMap<Labels, Samples>, String> {
+    pub(super) fn record(
+        &mut self,
+        result: QueryValue,
+        steps: StepGrid,
+    ) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
         let mut series = self.named(result)?;
         self.check_limit(&series)?;
         for labels in &self.open {
@@ -51,9 +55,9 @@ impl<'a> Recorder<'a> {
     }
 
     /// Applies the rule's metric name and labels to a query result.
-    fn named(&self, result: QueryValue) -> Result<BTreeMap<Labels, Samples>, String> {
+    fn named(&self, result: QueryValue) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
         let QueryValue::Matrix(result) = result else { return Err("rule result is not a vector or scalar".into()) };
-        let mut series: BTreeMap<Labels, Samples> = BTreeMap::new();
+        let mut series: BTreeMap<Labels, RecordedSamples> = BTreeMap::new();
         for one in result {
             let floats = one.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
             let histograms = one.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
@@ -70,7 +74,7 @@ impl<'a> Recorder<'a> {
         Ok(series)
     }
 
-    fn check_limit(&self, series: &BTreeMap<Labels, Samples>) -> Result<(), String> {
+    fn check_limit(&self, series: &BTreeMap<Labels, RecordedSamples>) -> Result<(), String> {
         let mut counts: BTreeMap<i64, i64> = BTreeMap::new();
         if self.rule.limit > 0 {
             series.values().flat_map(BTreeMap::keys).for_each(|t| *counts.entry(*t).or_default() += 1);
@@ -111,7 +115,7 @@ mod tests {
         let steps = |start| StepGrid { start, end: start + 20, step: 10 };
         let mut record = |result: &[(&str, &[i64])], start: i64| {
             let series = recorder.record(matrix(result), steps(start))?;
-            let shown = |(labels, samples): (Labels, Samples)| {
+            let shown = |(labels, samples): (Labels, RecordedSamples)| {
                 assert!(labels.get("__name__") == "r" && labels.get("team") == "x");
                 let ends = |sample: &Sample| matches!(sample, Sample::Float(v) if is_stale(*v));
                 let samples: Vec<(i64, bool)> = samples.iter().map(|(t, sample)| (*t, ends(sample))).collect();

@@ -6,7 +6,7 @@
 //! *Not here:* admission rules (`meta::admission`, `meta::state`), the client side (`node::joining`).
 
 use crate::meta::admission::check_new_node;
-use crate::meta::{self, ClusterId, Command, Join, MetaReply, State};
+use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State};
 use crate::model::NodeId;
 use crate::proto::v1::failure::Kind as Wire;
 use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest};
@@ -29,7 +29,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
         return refuse(e.kind.into(), e.message);
     }
     let node = NodeId(request.node);
-    let join = Join {
+    let join = JoinDetails {
         node,
         cluster,
         name: request.name,

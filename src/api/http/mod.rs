@@ -80,7 +80,7 @@ pub struct AppState {
     /// Shards with a local replica.
     pub shards: Shards,
     pub cluster: meta::Client,
-    pub rules: Rules,
+    pub rules: RulerHandles,
     pub telemetry: telemetry::Metrics,
     pub ready: Arc<health::Readiness>,
     pub about: ProcessInfo,
@@ -102,7 +102,7 @@ pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
 pub use health::Readiness;
-pub use ruler::Rules;
+pub use ruler::RulerHandles;
 pub use server::serve;
 pub use startup::StartupRouter;
 

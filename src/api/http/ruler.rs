@@ -21,18 +21,18 @@ use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::group_task::RulerContext;
 use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::state::{CommandRejection, RuleState};
-use crate::alerting::{Definition, GroupKey, Origin};
+use crate::alerting::{Definition, GroupKey, GroupOrigin};
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
-use crate::rules::file::{FileOptions, Group, read_group};
+use crate::rules::file::{FileOptions, GroupSpec, read_group};
 use crate::rules::serialize::SerializedGroup;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ruler components used by the handlers.
-pub struct Rules {
+pub struct RulerHandles {
     pub tools: std::sync::Arc<RulerContext>,
     pub files: RuleFiles,
     pub backfills: Backfills,
@@ -60,18 +60,18 @@ fn not_found(message: &str) -> Response {
 }
 
 /// The groups of a tenant by namespace.
-async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<Group>>, ApiError> {
+async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<GroupSpec>>, ApiError> {
     let client = &app.rules.tools.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = client.state.read();
-    let mut groups: BTreeMap<String, Vec<Group>> = BTreeMap::new();
-    for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && key.origin == Origin::Api) {
+    let mut groups: BTreeMap<String, Vec<GroupSpec>> = BTreeMap::new();
+    for (key, group) in state.groups.iter().filter(|(key, _)| key.tenant == *tenant && key.origin == GroupOrigin::Api) {
         groups.entry(key.namespace.clone()).or_default().push(group.definition.group.clone());
     }
     Ok(groups)
 }
 
-fn shown(groups: &BTreeMap<String, Vec<Group>>) -> Response {
+fn shown(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
     let written =
         groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(SerializedGroup::from).collect()));
     yaml(&written.collect::<BTreeMap<&String, Vec<SerializedGroup<'_>>>>())
@@ -126,7 +126,7 @@ pub(super) async fn set(
     if group.rules.is_empty() {
         return Err(wrong(format!("rule group '{}' has no rules", group.name)));
     }
-    let key = GroupKey { tenant, origin: Origin::Api, namespace, name: group.name.clone() };
+    let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: group.name.clone() };
     check_limits(&app, &key, &group).await?;
     let definition = Definition::new(group, app.rules.files.defaults, tools.parse).map_err(wrong)?;
     let adopts = tools.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
@@ -144,7 +144,7 @@ pub(super) async fn set(
 }
 
 /// Rejects a group that exceeds its tenant's limits.
-async fn check_limits(app: &App, key: &GroupKey, group: &Group) -> Result<(), ApiError> {
+async fn check_limits(app: &App, key: &GroupKey, group: &GroupSpec) -> Result<(), ApiError> {
     let limits = app.ingest.config.limits_of(&key.tenant);
     let refuse = |resource: &str, setting: &str, max: u64, count: u64| {
         let reason = format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}");

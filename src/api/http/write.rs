@@ -22,7 +22,7 @@ use super::server::ClientAddress;
 use super::tenant::Tenant;
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
-use crate::ingest::decode::Protocol;
+use crate::ingest::decode::WriteProtocol;
 use crate::ingest::outcome::WriteOutcome;
 use crate::model::TenantId;
 
@@ -56,7 +56,7 @@ async fn respond(
     body: Body,
 ) -> Response {
     let text = |name: header::HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
-    let protocol = match Protocol::negotiate(text(header::CONTENT_TYPE), text(header::CONTENT_ENCODING)) {
+    let protocol = match WriteProtocol::negotiate(text(header::CONTENT_TYPE), text(header::CONTENT_ENCODING)) {
         Ok(protocol) => protocol,
         Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
     };
@@ -109,7 +109,7 @@ impl IntoResponse for WriteFailure {
 async fn read_and_write(
     app: &App,
     (sender, tenant): (Option<IpAddr>, &TenantId),
-    protocol: Protocol,
+    protocol: WriteProtocol,
     length: Option<usize>,
     body: Body,
 ) -> Result<WriteOutcome, WriteFailure> {

@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use super::slots::{FIELDS, TargetField, ValueTemplate};
 use super::workload::Workload;
-use crate::ingest::decode::Protocol;
+use crate::ingest::decode::WriteProtocol;
 
 const ALL_FIELDS: [TargetField; FIELDS] = [
     TargetField::Cluster,
@@ -23,7 +23,7 @@ const ALL_FIELDS: [TargetField; FIELDS] = [
 
 /// Encodes requests, one at a time.
 pub(super) struct RequestEncoder {
-    protocol: Protocol,
+    protocol: WriteProtocol,
     message: Vec<u8>,
     series: Vec<u8>,
     timeseries: Vec<u8>,
@@ -43,7 +43,7 @@ enum ValueRef {
 }
 
 impl RequestEncoder {
-    pub(super) fn new(protocol: Protocol, workload: &Workload) -> Self {
+    pub(super) fn new(protocol: WriteProtocol, workload: &Workload) -> Self {
         let mut numbers = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
         bytes_field(&mut symbols, 4, b"");
@@ -74,8 +74,8 @@ impl RequestEncoder {
     /// The compressed request with one sample at `t` (milliseconds) of each series of `range`.
     pub(super) fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
         match self.protocol {
-            Protocol::V1 => self.encode_v1(workload, range, t),
-            Protocol::V2 => self.encode_v2(workload, range, t),
+            WriteProtocol::V1 => self.encode_v1(workload, range, t),
+            WriteProtocol::V2 => self.encode_v2(workload, range, t),
         }
         self.snappy.compress_vec(&self.message)
     }
@@ -179,7 +179,7 @@ mod tests {
     fn requests_decode_to_the_workload_in_both_versions() {
         let workload = Workload::new(9);
         let t = 1_760_000_000_123;
-        for protocol in [Protocol::V1, Protocol::V2] {
+        for protocol in [WriteProtocol::V1, WriteProtocol::V2] {
             let mut encoder = RequestEncoder::new(protocol, &workload);
             for range in [0..700, 650..1500] {
                 let body = encoder.encode(&workload, range.clone(), t).unwrap();
@@ -193,7 +193,7 @@ mod tests {
                     assert_eq!((samples.len(), samples[0].t), (1, t));
                     assert_eq!(samples[0].v.to_bits(), workload.value(i, t).to_bits());
                 }
-                assert_eq!(d.batch.metadata.is_empty(), protocol == Protocol::V1);
+                assert_eq!(d.batch.metadata.is_empty(), protocol == WriteProtocol::V1);
             }
         }
     }

@@ -22,7 +22,7 @@ use super::encode::RequestEncoder;
 use super::stats::LoadStats;
 use super::workload::Workload;
 use crate::env::Clock;
-use crate::ingest::decode::Protocol;
+use crate::ingest::decode::WriteProtocol;
 
 /// State shared by all workers.
 pub(super) struct LoadRun {
@@ -32,7 +32,7 @@ pub(super) struct LoadRun {
     pub url_index: AtomicUsize,
     /// Value of `X-Scope-OrgID`.
     pub tenant: Option<String>,
-    pub protocol: Protocol,
+    pub protocol: WriteProtocol,
     pub workload: Workload,
     /// Number of series.
     pub series: u64,

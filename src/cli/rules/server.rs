@@ -16,11 +16,11 @@ use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
 use crate::cli::server::{client, without_passwords};
 use crate::promql::ParseOptions;
-use crate::rules::file::{FileOptions, Group, read, read_group};
+use crate::rules::file::{FileOptions, GroupSpec, read, read_group};
 use crate::rules::serialize::SerializedGroup;
 
 /// Groups by namespace and name.
-type GroupsByName = BTreeMap<(String, String), Group>;
+type GroupsByName = BTreeMap<(String, String), GroupSpec>;
 
 fn options() -> FileOptions {
     // Accept experimental syntax here; the cluster checks whether it is enabled.
@@ -90,7 +90,7 @@ pub(super) fn run(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyho
 }
 
 /// Prints the lines that only one of two groups has.
-fn show_difference(before: &Group, after: &Group) -> anyhow::Result<()> {
+fn show_difference(before: &GroupSpec, after: &GroupSpec) -> anyhow::Result<()> {
     let [before, after] = [before, after].map(|group| serde_saphyr::to_string(&SerializedGroup::from(group)));
     let (before, after) = (before?, after?);
     for (sign, lines, others) in [('-', &before, &after), ('+', &after, &before)] {
@@ -166,7 +166,7 @@ impl<'a> RulesClient<'a> {
     }
 
     /// Creates or replaces a group.
-    async fn set(&self, namespace: &str, group: &Group) -> anyhow::Result<()> {
+    async fn set(&self, namespace: &str, group: &GroupSpec) -> anyhow::Result<()> {
         let body = serde_json::to_string(&SerializedGroup::from(group))?;
         self.request(Method::POST, &[namespace], Some(body)).await.map(drop)
     }

@@ -7,7 +7,7 @@ use super::super::columns::printable;
 use super::TestArgs;
 use super::junit::{self, JunitCase, JunitSuite};
 use crate::model::regexp::Search;
-use crate::rules::file::{self, FileOptions, Group};
+use crate::rules::file::{self, FileOptions, GroupSpec};
 use crate::rules::unit_test::{RunOptions, read, run as run_test};
 
 /// Runs the tests of all files.
@@ -56,7 +56,7 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitS
     let (ignores_unknown, parse) = (args.reading.ignore_unknown_fields, args.reading.parse());
     let tests = read(&text, ignores_unknown)?;
     let options = FileOptions { ignores_unknown, parse, ..FileOptions::default() };
-    let mut groups: Vec<Group> = Vec::new();
+    let mut groups: Vec<GroupSpec> = Vec::new();
     for pattern in &tests.rule_files {
         let found = matching(path, pattern)?;
         if found.is_empty() {

@@ -13,7 +13,7 @@ use futures::future::try_join_all;
 use serde::Serialize;
 
 use super::{BucketTables, InspectArgs, TableFormat, nearest, units};
-use crate::block::{BlockReader, FileRef, FileSizes, Kind};
+use crate::block::{BlockReader, FileKind, FileRef, FileSizes};
 use crate::cli::columns::{aligned, printable};
 use crate::model::{TenantId, TimeRange};
 use crate::store::catalog::Block;
@@ -114,7 +114,7 @@ impl BlockReport {
         let mut files = Vec::new();
         for file in &block.files {
             let kind =
-                Kind::parse(&file.kind).with_context(|| format!("{}: unknown kind {:?}", file.key, file.kind))?;
+                FileKind::parse(&file.kind).with_context(|| format!("{}: unknown kind {:?}", file.key, file.kind))?;
             files.push(FileRef { kind, path: file.key.clone(), size: file.size });
         }
         files.sort_by_key(|file| file.kind);

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::units;
 use super::{BucketTables, LsArgs, TableFormat};
-use crate::block::Kind;
+use crate::block::FileKind;
 use crate::cli::columns::aligned;
 use crate::store::TableSnapshot;
 use crate::store::catalog::Block;
@@ -84,7 +84,7 @@ fn show<T: Serialize, const N: usize>(
 
 /// Number of series of a block: rows of its series file.
 fn series_of(block: &Block) -> u64 {
-    block.file(Kind::Series.as_str()).map_or(0, |file| file.rows)
+    block.file(FileKind::Series.as_str()).map_or(0, |file| file.rows)
 }
 
 impl TableLine {

@@ -9,7 +9,7 @@ use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
 use super::v2::Symbols;
 use super::wire::{ProtoReader, WireError};
-use super::{DecodeError, Protocol, snappy, v1, v2};
+use super::{DecodeError, WriteProtocol, snappy, v1, v2};
 use crate::ingest::outcome::Rejections;
 use crate::model::labels::tenant_seed;
 use crate::model::{Batch, TenantId};
@@ -79,7 +79,7 @@ impl Decoder {
     /// Decompresses and decodes one request of `tenant` into `self.batch` and `self.rejected`, replacing the last.
     pub fn decode(
         &mut self,
-        protocol: Protocol,
+        protocol: WriteProtocol,
         body: &[u8],
         tenant: &TenantId,
         limits: &DecodeLimits,
@@ -95,7 +95,7 @@ impl Decoder {
     /// Decodes one decompressed request.
     pub fn decode_message(
         &mut self,
-        protocol: Protocol,
+        protocol: WriteProtocol,
         message: &[u8],
         tenant: &TenantId,
         limits: &DecodeLimits,
@@ -114,8 +114,8 @@ impl Decoder {
             text_left: limits.text_bytes,
         };
         let result: Result<(), (Option<usize>, WireError)> = match protocol {
-            Protocol::V1 => v1::decode(ProtoReader::new(message), &mut assembly),
-            Protocol::V2 => v2::decode(ProtoReader::new(message), &mut self.symbols, &mut assembly),
+            WriteProtocol::V1 => v1::decode(ProtoReader::new(message), &mut assembly),
+            WriteProtocol::V2 => v2::decode(ProtoReader::new(message), &mut self.symbols, &mut assembly),
         };
         result.map_err(|(series, error)| {
             self.clear();

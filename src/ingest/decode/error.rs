@@ -25,7 +25,7 @@ pub enum DecodeError {
     #[error("decompress write request: not a snappy block: {0}")]
     Snappy(#[source] snap::Error),
     /// The protobuf message is invalid or exceeds a decoding limit.
-    #[error("decode write request: {}{error}", Series(*.series))]
+    #[error("decode write request: {}{error}", SeriesPrefix(*.series))]
     Malformed {
         /// Index of the series that contains the error.
         series: Option<usize>,
@@ -39,9 +39,9 @@ impl HasKind for DecodeError {
     }
 }
 
-struct Series(Option<usize>);
+struct SeriesPrefix(Option<usize>);
 
-impl fmt::Display for Series {
+impl fmt::Display for SeriesPrefix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.map_or(Ok(()), |i| write!(f, "series {i}, "))
     }

@@ -21,7 +21,7 @@ mod wire;
 pub use decoder::{DecodeLimits, Decoder};
 pub use error::DecodeError;
 pub use pool::{DecoderPool, PooledDecoder};
-pub use protocol::{Protocol, UnsupportedMedia};
+pub use protocol::{UnsupportedMedia, WriteProtocol};
 pub use wire::{WireError, WireErrorKind};
 
 #[cfg(test)]

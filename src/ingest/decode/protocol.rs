@@ -9,7 +9,7 @@
 
 /// A version of remote write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Protocol {
+pub enum WriteProtocol {
     /// 1.0: `prometheus.WriteRequest`.
     V1,
     /// 2.0: `io.prometheus.write.v2.Request`.
@@ -29,7 +29,7 @@ pub enum UnsupportedMedia {
 
 const MEDIA_TYPE: &str = "application/x-protobuf";
 
-impl Protocol {
+impl WriteProtocol {
     /// The version that the headers `Content-Type` and `Content-Encoding` announce.
     pub fn negotiate(content_type: Option<&str>, content_encoding: Option<&str>) -> Result<Self, UnsupportedMedia> {
         let encoding = content_encoding.unwrap_or("").trim();
@@ -83,14 +83,14 @@ mod tests {
     #[test]
     fn reads_the_headers_of_real_senders() {
         for (content_type, want) in [
-            (None, Protocol::V1),
-            (Some("application/x-protobuf"), Protocol::V1),
-            (Some("application/x-protobuf;proto=prometheus.WriteRequest"), Protocol::V1),
-            (Some("application/x-protobuf;proto=io.prometheus.write.v2.Request"), Protocol::V2),
-            (Some("application/x-protobuf; proto=io.prometheus.write.v2.Request; charset=utf-8"), Protocol::V2),
+            (None, WriteProtocol::V1),
+            (Some("application/x-protobuf"), WriteProtocol::V1),
+            (Some("application/x-protobuf;proto=prometheus.WriteRequest"), WriteProtocol::V1),
+            (Some("application/x-protobuf;proto=io.prometheus.write.v2.Request"), WriteProtocol::V2),
+            (Some("application/x-protobuf; proto=io.prometheus.write.v2.Request; charset=utf-8"), WriteProtocol::V2),
         ] {
-            assert_eq!(Protocol::negotiate(content_type, Some("snappy")), Ok(want));
-            assert_eq!(Protocol::negotiate(content_type, None), Ok(want));
+            assert_eq!(WriteProtocol::negotiate(content_type, Some("snappy")), Ok(want));
+            assert_eq!(WriteProtocol::negotiate(content_type, None), Ok(want));
         }
     }
 
@@ -101,8 +101,8 @@ mod tests {
             "application/x-protobuf;proto=io.prometheus.write.v3.Request",
             "application/x-protobuf;x",
         ] {
-            assert!(matches!(Protocol::negotiate(Some(bad), None), Err(UnsupportedMedia::Type(_))), "{bad}");
+            assert!(matches!(WriteProtocol::negotiate(Some(bad), None), Err(UnsupportedMedia::Type(_))), "{bad}");
         }
-        assert!(matches!(Protocol::negotiate(None, Some("gzip")), Err(UnsupportedMedia::Encoding(_))));
+        assert!(matches!(WriteProtocol::negotiate(None, Some("gzip")), Err(UnsupportedMedia::Encoding(_))));
     }
 }

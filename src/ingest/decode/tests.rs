@@ -15,11 +15,11 @@ fn tenant() -> TenantId {
     TenantId::new("team-1").unwrap()
 }
 
-fn decode(protocol: Protocol, message: &[u8]) -> Result<Decoder, DecodeError> {
+fn decode(protocol: WriteProtocol, message: &[u8]) -> Result<Decoder, DecodeError> {
     decode_within(protocol, message, &DecodeLimits::default())
 }
 
-fn decode_within(protocol: Protocol, message: &[u8], limits: &DecodeLimits) -> Result<Decoder, DecodeError> {
+fn decode_within(protocol: WriteProtocol, message: &[u8], limits: &DecodeLimits) -> Result<Decoder, DecodeError> {
     let body = snap::raw::Encoder::new().compress_vec(message).unwrap();
     let mut decoder = Decoder::default();
     decoder.decode(protocol, &body, &tenant(), limits)?;
@@ -139,7 +139,7 @@ proptest! {
                 exemplars: vec![(17, 1.5f64.to_bits(), Labels::from_pairs([("trace_id", "é1")]))],
             });
         }
-        let decoder = decode(Protocol::V1, &request(timeseries)).unwrap();
+        let decoder = decode(WriteProtocol::V1, &request(timeseries)).unwrap();
         prop_assert!(decoder.rejected.is_empty(), "{}", decoder.rejected);
         prop_assert_eq!(plain(&decoder), want);
     }
@@ -164,7 +164,7 @@ proptest! {
             })
             .collect();
         let message = v2::Request { symbols: symbols.list, timeseries }.encode_to_vec();
-        let got = decode(Protocol::V2, &message).unwrap();
+        let got = decode(WriteProtocol::V2, &message).unwrap();
         let want: Vec<_> = sets
             .iter()
             .map(|set| ComparableSeries {
@@ -179,7 +179,7 @@ proptest! {
 
     #[test]
     fn damaged_requests_never_panic(cut in 0usize..2000, at in 0usize..2000, byte in any::<u8>()) {
-        for (protocol, mut message) in [(Protocol::V1, rich_v1()), (Protocol::V2, rich_v2())] {
+        for (protocol, mut message) in [(WriteProtocol::V1, rich_v1()), (WriteProtocol::V2, rich_v2())] {
             let _ = decode(protocol, &message[..cut.min(message.len())]);
             let at = at % message.len();
             message[at] = byte;
@@ -188,10 +188,10 @@ proptest! {
             if let Ok(decoder) = ours {
                 let kept = decoder.batch.series.len();
                 match protocol {
-                    Protocol::V1 => if let Ok(oracle) = v1::WriteRequest::decode(&message[..]) {
+                    WriteProtocol::V1 => if let Ok(oracle) = v1::WriteRequest::decode(&message[..]) {
                         prop_assert!(kept <= oracle.timeseries.len());
                     },
-                    Protocol::V2 => if let Ok(oracle) = v2::Request::decode(&message[..]) {
+                    WriteProtocol::V2 => if let Ok(oracle) = v2::Request::decode(&message[..]) {
                         prop_assert!(kept <= oracle.timeseries.len());
                     },
                 }
@@ -201,9 +201,9 @@ proptest! {
 
     #[test]
     fn random_bytes_never_panic(message in proptest::collection::vec(any::<u8>(), 0..300)) {
-        let _ = decode(Protocol::V1, &message);
-        let _ = decode(Protocol::V2, &message);
-        let _ = Decoder::default().decode(Protocol::V1, &message, &tenant(), &DecodeLimits::default());
+        let _ = decode(WriteProtocol::V1, &message);
+        let _ = decode(WriteProtocol::V2, &message);
+        let _ = Decoder::default().decode(WriteProtocol::V1, &message, &tenant(), &DecodeLimits::default());
     }
 }
 
@@ -258,7 +258,7 @@ fn rich_v2() -> Vec<u8> {
 
 #[test]
 fn v2_keeps_histograms_exemplars_start_times_and_one_metadata_row_per_family() {
-    let decoder = decode(Protocol::V2, &rich_v2()).unwrap();
+    let decoder = decode(WriteProtocol::V2, &rich_v2()).unwrap();
     assert!(decoder.rejected.is_empty(), "{}", decoder.rejected);
     let b = &decoder.batch;
     assert_eq!(b.series.len(), 2);
@@ -277,7 +277,7 @@ fn help_texts_are_cut_where_a_character_ends() {
     let help = format!("a{}", "é".repeat(1000));
     let row = v1::MetricMetadata { metric_family_name: "up".into(), help, ..v1::MetricMetadata::default() };
     let request = v1::WriteRequest { timeseries: vec![], metadata: vec![row] };
-    let decoder = decode(Protocol::V1, &request.encode_to_vec()).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request.encode_to_vec()).unwrap();
     assert_eq!(decoder.batch.metadata[0].help.len(), 1023);
 }
 
@@ -287,7 +287,10 @@ fn v2_accepts_symbols_after_the_series() {
     let request = v2::Request::decode(&message[..]).unwrap();
     let mut swapped = v2::Request { symbols: vec![], timeseries: request.timeseries }.encode_to_vec();
     swapped.extend(v2::Request { symbols: request.symbols, timeseries: vec![] }.encode_to_vec());
-    assert_eq!(plain(&decode(Protocol::V2, &swapped).unwrap()), plain(&decode(Protocol::V2, &message).unwrap()));
+    assert_eq!(
+        plain(&decode(WriteProtocol::V2, &swapped).unwrap()),
+        plain(&decode(WriteProtocol::V2, &message).unwrap())
+    );
 }
 
 #[test]
@@ -295,20 +298,21 @@ fn a_bad_series_is_counted_and_the_others_stay() {
     let good = series(&[("__name__", "up")], &[(1, 1.0)]);
     let twice = series(&[("__name__", "up"), ("a", "1"), ("a", "2")], &[(1, 1.0), (2, 2.0)]);
     let nameless = series(&[("", "x")], &[(1, 1.0)]);
-    let decoder = decode(Protocol::V1, &request(vec![good.clone(), twice, nameless, good])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![good.clone(), twice, nameless, good])).unwrap();
     assert_eq!(decoder.batch.series.len(), 2);
     assert_eq!(decoder.batch.samples.len(), 2);
     assert_eq!(decoder.rejected.count(Reason::DuplicateLabelNames), 2);
     assert_eq!(decoder.rejected.count(Reason::LabelInvalid), 1);
     let text = decoder.rejected.to_string();
     assert!(text.contains("series 1 {__name__=\"up\", a=\"1\", a=\"2\"}"), "{text}");
-    let text = decode(Protocol::V1, &request(vec![series(&[("", "x")], &[(1, 1.0)])])).unwrap().rejected.to_string();
+    let text =
+        decode(WriteProtocol::V1, &request(vec![series(&[("", "x")], &[(1, 1.0)])])).unwrap().rejected.to_string();
     assert!(text.contains("series 0 {} has a label without a name"), "{text}");
 
     let refs = |labels_refs| v2::TimeSeries { labels_refs, samples: vec![Default::default()], ..Default::default() };
     let symbols = ["", "__name__", "up"].map(String::from).to_vec();
     let message = v2::Request { symbols, timeseries: vec![refs(vec![1, 2]), refs(vec![1, 3]), refs(vec![1])] };
-    let decoder = decode(Protocol::V2, &message.encode_to_vec()).unwrap();
+    let decoder = decode(WriteProtocol::V2, &message.encode_to_vec()).unwrap();
     assert_eq!((decoder.batch.series.len(), decoder.rejected.count(Reason::LabelInvalid)), (1, 2));
 }
 
@@ -325,7 +329,7 @@ fn inconsistent_histograms_are_rejected_individually() {
     overflow.positive_deltas = vec![i64::MAX, i64::MAX];
     let mut one = series(&[("__name__", "h")], &[]);
     one.histograms = vec![missing, negative, good, huge, overflow];
-    let decoder = decode(Protocol::V1, &request(vec![one])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
     assert_eq!(decoder.batch.histograms.len(), 1);
     assert_eq!(decoder.rejected.count(Reason::NativeHistogramInvalid), 4);
 
@@ -333,7 +337,7 @@ fn inconsistent_histograms_are_rejected_individually() {
     let one = v2::TimeSeries { labels_refs: vec![1, 2], histograms: vec![wrong], ..Default::default() };
     let symbols = ["", "__name__", "h"].map(String::from).to_vec();
     let message = v2::Request { symbols, timeseries: vec![one] };
-    let text = decode(Protocol::V2, &message.encode_to_vec()).unwrap().rejected.to_string();
+    let text = decode(WriteProtocol::V2, &message.encode_to_vec()).unwrap().rejected.to_string();
     assert!(text.contains("{__name__=\"h\"} at 0: histogram has an unknown schema 99"), "{text}");
 }
 
@@ -344,7 +348,7 @@ fn histograms_finer_than_what_is_stored_are_merged() {
     let stored = |schema: i32| {
         let mut one = series(&[("__name__", "h")], &[]);
         one.histograms = vec![v1::Histogram { schema, ..fine.clone() }];
-        let decoder = decode(Protocol::V1, &request(vec![one])).unwrap();
+        let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
         decoder.batch.histograms.first().map(|row| {
             let first = row.h.positive_spans.first().map(|span| span.offset);
             (row.h.schema, first, row.h.positive.clone())
@@ -360,7 +364,7 @@ fn histograms_finer_than_what_is_stored_are_merged() {
 #[test]
 fn a_body_of_the_other_version_is_refused_with_its_name() {
     let v1 = request(vec![series(&[("__name__", "up")], &[(1, 1.0)])]);
-    for (protocol, body, found) in [(Protocol::V1, rich_v2(), "2.0"), (Protocol::V2, v1, "1.0")] {
+    for (protocol, body, found) in [(WriteProtocol::V1, rich_v2(), "2.0"), (WriteProtocol::V2, v1, "1.0")] {
         let Err(e) = decode(protocol, &body) else { panic!("a body of {found} was accepted") };
         assert!(e.to_string().contains(&format!("the body is remote write {found}")), "{e}");
     }
@@ -376,7 +380,7 @@ fn overlong_exemplars_are_rejected_individually() {
             timestamp: 1,
         });
     }
-    let decoder = decode(Protocol::V1, &request(vec![one])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
     assert_eq!((decoder.batch.exemplars.len(), decoder.rejected.count(Reason::ExemplarInvalid)), (1, 1));
 }
 
@@ -385,7 +389,7 @@ fn errors_name_the_series_the_field_and_the_byte() {
     let mut message = request(vec![series(&[("a", "b")], &[(1, 1.0)])]);
     let second = message.len();
     message.extend([0x0a, 4, 0x12, 2, 0x09, 0x01]);
-    let error = decode(Protocol::V1, &message).err().unwrap().to_string();
+    let error = decode(WriteProtocol::V1, &message).err().unwrap().to_string();
     let want = format!(
         "decode write request: series 1, Sample field 1 at byte {}: the message ends inside a value",
         second + 5
@@ -401,13 +405,13 @@ fn count_bombs_stop_at_their_limits() {
         let error = decode_within(protocol, message, &limits).err().unwrap().to_string();
         assert!(error.contains(what), "{error}");
     };
-    too_many(Protocol::V1, &[0x0a, 0].repeat(1 << 20), "more than 100 series");
-    too_many(Protocol::V2, &[0x2a, 0].repeat(1 << 20), "more than 100 series");
-    too_many(Protocol::V2, &[0x22, 0].repeat(1 << 20), "more than 100 symbols");
-    too_many(Protocol::V1, &request(vec![series(&[("a", "b")], &[(1, 1.0); 101])]), "more than 100 samples");
+    too_many(WriteProtocol::V1, &[0x0a, 0].repeat(1 << 20), "more than 100 series");
+    too_many(WriteProtocol::V2, &[0x2a, 0].repeat(1 << 20), "more than 100 series");
+    too_many(WriteProtocol::V2, &[0x22, 0].repeat(1 << 20), "more than 100 symbols");
+    too_many(WriteProtocol::V1, &request(vec![series(&[("a", "b")], &[(1, 1.0); 101])]), "more than 100 samples");
     let mut one = series(&[("a", "b")], &[]);
     one.histograms.push(v1::Histogram { positive_counts: vec![0.0; 101], ..Default::default() });
-    too_many(Protocol::V1, &request(vec![one]), "more than 100 histogram buckets");
+    too_many(WriteProtocol::V1, &request(vec![one]), "more than 100 histogram buckets");
 }
 
 #[test]
@@ -416,7 +420,7 @@ fn symbols_cannot_be_blown_up_by_referring_to_them_again_and_again() {
     let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
     let message = v2::Request { symbols, timeseries: vec![one; 100] }.encode_to_vec();
     let limits = DecodeLimits { text_bytes: 8 << 20, ..DecodeLimits::default() };
-    let error = decode_within(Protocol::V2, &message, &limits).err().unwrap().to_string();
+    let error = decode_within(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
     assert!(error.contains("bytes of labels and metadata"), "{error}");
 }
 
@@ -426,7 +430,7 @@ fn a_label_set_cannot_be_blown_up_by_one_symbol() {
         v2::TimeSeries { labels_refs: [1, 2].repeat(1000), samples: vec![Default::default()], ..Default::default() };
     let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
     let message = v2::Request { symbols, timeseries: vec![one] }.encode_to_vec();
-    let decoder = decode(Protocol::V2, &message).unwrap();
+    let decoder = decode(WriteProtocol::V2, &message).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
     assert!(decoder.heap_bytes() < 8 << 20, "{}", decoder.heap_bytes());
 }
@@ -435,22 +439,22 @@ fn a_label_set_cannot_be_blown_up_by_one_symbol() {
 fn too_many_labels_refuse_the_series_in_both_versions() {
     let names: Vec<String> = (0..2000).map(|i| format!("l{i:04}")).collect();
     let pairs: Vec<_> = names.iter().map(|n| (n.as_str(), "v")).collect();
-    let decoder = decode(Protocol::V1, &request(vec![series(&pairs, &[(1, 1.0)])])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![series(&pairs, &[(1, 1.0)])])).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
     let one = v2::TimeSeries { labels_refs: vec![1; 5000], samples: vec![Default::default()], ..Default::default() };
     let message = v2::Request { symbols: vec![String::new(), "a".into()], timeseries: vec![one] }.encode_to_vec();
-    let decoder = decode(Protocol::V2, &message).unwrap();
+    let decoder = decode(WriteProtocol::V2, &message).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
 }
 
 #[test]
 fn a_decoder_forgets_the_last_request() {
-    let mut decoder = decode(Protocol::V1, &rich_v1()).unwrap();
-    assert!(decoder.decode(Protocol::V1, &[0xff; 3], &tenant(), &DecodeLimits::default()).is_err());
+    let mut decoder = decode(WriteProtocol::V1, &rich_v1()).unwrap();
+    assert!(decoder.decode(WriteProtocol::V1, &[0xff; 3], &tenant(), &DecodeLimits::default()).is_err());
     assert!(decoder.batch.series.is_empty() && decoder.batch.labels.is_empty());
     let body = snap::raw::Encoder::new().compress_vec(&rich_v2()).unwrap();
-    decoder.decode(Protocol::V2, &body, &tenant(), &DecodeLimits::default()).unwrap();
-    assert_eq!(plain(&decoder), plain(&decode(Protocol::V2, &rich_v2()).unwrap()));
+    decoder.decode(WriteProtocol::V2, &body, &tenant(), &DecodeLimits::default()).unwrap();
+    assert_eq!(plain(&decoder), plain(&decode(WriteProtocol::V2, &rich_v2()).unwrap()));
 }
 
 #[test]
@@ -461,7 +465,7 @@ fn a_full_body_of_minimal_series_is_within_the_limits() {
     let one = request(vec![series]);
     let limits = DecodeLimits::of_body(1 << 20);
     let message = one.repeat(limits.body_bytes / one.len());
-    let decoded = decode_within(Protocol::V1, &message, &limits).unwrap();
+    let decoded = decode_within(WriteProtocol::V1, &message, &limits).unwrap();
     assert_eq!(decoded.batch.series.len(), limits.body_bytes / one.len());
     assert!(DecodeLimits::default().series >= 1_000_000);
 }

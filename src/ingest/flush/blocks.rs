@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 
-use crate::block::{self, BlockFile, BlockWriter, SeriesInput, WriterOptions};
+use crate::block::{self, BlockWriter, EncodedFile, SeriesInput, WriterOptions};
 use crate::head::{TenantWindow, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::ClosedWindow;
@@ -61,9 +61,9 @@ pub(crate) fn build(
 }
 
 /// Pairs the files of a block with their catalog entries.
-pub(crate) fn files_of(block: block::Block, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
+pub(crate) fn files_of(block: block::EncodedBlock, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
     let stored = block.stored_name();
-    let add = |file: BlockFile| {
+    let add = |file: EncodedFile| {
         let add = AddFile {
             file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored.clone()),
             size: file.bytes.len() as u64,
@@ -76,7 +76,7 @@ pub(crate) fn files_of(block: block::Block, tags: &BlockTags, modified_ms: i64) 
     block.files.into_iter().map(add).collect()
 }
 
-fn write(part: TenantWindow, name: &BlockName) -> Result<block::Block, IngestError> {
+fn write(part: TenantWindow, name: &BlockName) -> Result<block::EncodedBlock, IngestError> {
     let mut exemplars: HashMap<Labels, Vec<crate::model::Exemplar>> =
         part.exemplars.into_iter().map(|e| (e.labels, e.exemplars)).collect();
     let mut series: Vec<_> = part.series.iter().map(|s| (block::order::Key::new(&s.labels), s)).collect();

@@ -250,7 +250,7 @@ impl SeriesQuotas {
 mod tests {
     use super::*;
     use crate::env::clock::ManualClock;
-    use crate::meta::{ClusterId, Command, Init, Join, MetaMachine, Node};
+    use crate::meta::{ClusterId, Command, Init, JoinDetails, MetaMachine, Node};
     use crate::model::Epoch;
     use crate::peers::PeerProbe;
     use crate::raft::{ReplicaId, StateMachine};
@@ -264,7 +264,7 @@ mod tests {
         machine.apply(1, &Command::Init(init).encode());
         for (name, replica) in [("two", 2), ("three", 3)] {
             let meta_replica = Some(ReplicaId(replica));
-            let join = Join { name: name.into(), grpc: name.into(), meta_replica, ..Join::default() };
+            let join = JoinDetails { name: name.into(), grpc: name.into(), meta_replica, ..JoinDetails::default() };
             machine.apply(replica, &Command::Join(join).encode());
         }
         let probes = PeerProbes::default();

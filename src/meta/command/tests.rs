@@ -41,7 +41,7 @@ fn join() -> impl Strategy<Value = Command> {
     (node(), prop::option::of(any::<u128>()), ".{0,9}").prop_map(|(node, cluster, bucket)| {
         let Node { id, name, zone, grpc, http, version, meta_replica, .. } = node;
         let cluster = cluster.map(|id| ClusterId(uuid::Uuid::from_u128(id)));
-        Command::Join(Join { node: id, cluster, name, zone, grpc, http, version, meta_replica, bucket })
+        Command::Join(JoinDetails { node: id, cluster, name, zone, grpc, http, version, meta_replica, bucket })
     })
 }
 
@@ -195,7 +195,7 @@ fn bytes_are_pinned() {
     (init.node.grpc, init.node.http, init.node.version) = ("g".into(), "h".into(), "v".into());
     (init.node.meta_replica, init.bucket, init.shards) = (Some(ReplicaId(258)), "b".into(), 1);
     init.shard_replicas = vec![ReplicaId(u64::MAX)];
-    let join = Join {
+    let join = JoinDetails {
         node: NodeId(2),
         cluster: Some(init.cluster),
         name: "n".into(),

@@ -16,7 +16,7 @@ use crate::meta::state::ClusterId;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
 use crate::raft::{ReplicaId, StateMachine};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, TableSchema};
-use crate::store::faulty::{Fault, FaultyStore, Op};
+use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 use crate::store::layout::{self, DataFile, DirEncoding};
 
 const TENANTS: [&str; 2] = ["a", "b"];
@@ -67,7 +67,7 @@ impl NodeRun {
         let counted = steps.clone();
         let bucket =
             FaultyStore::over(durable.bucket.clone(), move |op, _| match (op, next_step(&counted, last_happens)) {
-                (Op::Put | Op::Create, fault) => fault,
+                (StoreOp::Put | StoreOp::Create, fault) => fault,
                 (_, Fault::None) => Fault::None,
                 _ => Fault::Reject,
             });

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group};
-use crate::meta::command::{Commit, Init, Join, RestoredTable};
+use crate::meta::command::{Commit, Init, JoinDetails, RestoredTable};
 use crate::meta::recorded_time::RecordedTime;
 use crate::meta::shard_map::ShardMap;
 use crate::meta::state::{ClusterId, Table, TableTransaction};
@@ -45,11 +45,11 @@ fn entries() -> Vec<Bytes> {
         Command::RegisterTenant(tenant("idle")),
         Command::Commit(commit),
         Command::Copied(vec![(tenant("old"), 4)]),
-        Command::Join(Join {
+        Command::Join(JoinDetails {
             name: "two".into(),
             grpc: "two:1".into(),
             meta_replica: Some(ReplicaId(8)),
-            ..Join::default()
+            ..JoinDetails::default()
         }),
         Command::SetNodeStatus(NodeId(2), NodeStatus::Draining),
         Command::Reshard { epoch: Epoch(3), shards: vec![Placement::single(ReplicaId(u64::MAX), NodeId(2))] },
@@ -202,13 +202,13 @@ fn a_cluster_of_the_first_release_is_taken_over() {
         let index = views.current().applied + 1;
         MetaReply::decode(&machine.apply(index, &command.encode())).unwrap()
     };
-    let join = Join {
+    let join = JoinDetails {
         node: NodeId(1),
         name: "one".into(),
         grpc: "one:1".into(),
         meta_replica: Some(ReplicaId(70)),
         bucket: "file:///b".into(),
-        ..Join::default()
+        ..JoinDetails::default()
     };
     assert_eq!(apply(Command::Join(join)), MetaReply::Joined { node: NodeId(1), meta_replica: ReplicaId(70) });
     let mut changes = vec![(META, Placement::single(ReplicaId(70), NodeId(1)))];

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::meta::command::{Command, Init, Join};
+use crate::meta::command::{Command, Init, JoinDetails};
 use crate::meta::reply::MetaReply;
 use crate::meta::state::ClusterId;
 
@@ -62,7 +62,7 @@ impl World {
         let name = (self.state.next_node).to_string();
         let zone = if zone == 0 { String::new() } else { zone.to_string() };
         let meta_replica = Some(ReplicaId(self.replicas));
-        let join = Join { grpc: name.clone(), name, zone, meta_replica, ..Join::default() };
+        let join = JoinDetails { grpc: name.clone(), name, zone, meta_replica, ..JoinDetails::default() };
         assert!(matches!(self.apply(Command::Join(join)), MetaReply::Joined { .. }));
     }
 
@@ -218,7 +218,8 @@ fn lost_node_is_not_kept_to_make_the_voter_count_odd() {
     let mut world = World::of(4, 1);
     let lost = world.state.groups[&META].voting_nodes().into_iter().max().unwrap();
     let name = world.state.nodes[&lost].name.clone();
-    let anew = Join { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..Join::default() };
+    let anew =
+        JoinDetails { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..JoinDetails::default() };
     assert_eq!(
         world.apply(Command::Join(anew)),
         MetaReply::Joined { node: NodeId(5), meta_replica: ReplicaId(1 << 40) }
@@ -232,7 +233,8 @@ fn lost_node_is_not_kept_to_make_the_voter_count_odd() {
 fn healthy_replicas_stay_while_a_lost_one_cannot_be_replaced() {
     let mut world = World::of(3, 1);
     let name = world.state.nodes[&NodeId(3)].name.clone();
-    let anew = Join { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..Join::default() };
+    let anew =
+        JoinDetails { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..JoinDetails::default() };
     assert!(matches!(world.apply(Command::Join(anew)), MetaReply::Joined { .. }));
     world.dead.extend([NodeId(3), NodeId(4)]);
     world.converge();

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use super::State;
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
-use crate::meta::command::{Init, Join};
+use crate::meta::command::{Init, JoinDetails};
 use crate::meta::protocol;
 use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::ShardMap;
@@ -77,7 +77,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn join(&mut self, join: Join) -> Result<MetaReply, Refusal> {
+    pub(super) fn join(&mut self, join: JoinDetails) -> Result<MetaReply, Refusal> {
         if let (Some(mine), Some(theirs)) = (self.cluster, join.cluster)
             && mine != theirs
         {
@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    fn add_node(&mut self, join: Join) -> Result<MetaReply, Refusal> {
+    fn add_node(&mut self, join: JoinDetails) -> Result<MetaReply, Refusal> {
         let missing = |what| Err(Refusal::Invalid(format!("join request lacks {what}")));
         let Some(replica) = join.meta_replica else { return missing("a replica of meta") };
         if join.name.is_empty() || join.grpc.is_empty() {
@@ -139,7 +139,7 @@ impl State {
         if self.bucket.is_empty() {
             self.bucket = join.bucket;
         }
-        let Join { name, zone, grpc, http, version, .. } = join;
+        let JoinDetails { name, zone, grpc, http, version, .. } = join;
         let status = NodeStatus::Active;
         let node = Node { id, name, zone, grpc, http, status, version, meta_replica: Some(replica) };
         self.nodes.insert(id, node);
@@ -151,7 +151,7 @@ impl State {
         Ok(MetaReply::Joined { node: id, meta_replica: replica })
     }
 
-    fn update_node(&mut self, id: NodeId, join: Join) -> Result<MetaReply, Refusal> {
+    fn update_node(&mut self, id: NodeId, join: JoinDetails) -> Result<MetaReply, Refusal> {
         let Some(node) = self.nodes.get_mut(&id) else { return Err(Refusal::UnknownNode(id)) };
         let Some(replica) = node.meta_replica.or(join.meta_replica) else {
             return Err(Refusal::Invalid(format!("node {id} joins without a replica of meta")));

@@ -37,14 +37,14 @@ pub(super) struct ParsedRegex {
 }
 
 /// A subtree, with the measurements needed to enforce the limits.
-struct Subtree {
+struct RegexSubtree {
     hir: Hir,
     height: u32,
     /// The largest product of nested repeat counts in the subtree.
     copies: i64,
 }
 
-impl Subtree {
+impl RegexSubtree {
     fn leaf(hir: Hir) -> Self {
         Self { hir, height: 1, copies: 1 }
     }
@@ -57,9 +57,9 @@ struct OpenGroup {
     outer_flags: Flags,
     capture: Option<u32>,
     /// Alternatives before the last `|`.
-    alternatives: Vec<Subtree>,
+    alternatives: Vec<RegexSubtree>,
     /// Subtrees of the current alternative.
-    items: Vec<Subtree>,
+    items: Vec<RegexSubtree>,
     /// Literal characters after `items`. They become one subtree, unless a repetition splits off the last character.
     text: String,
 }
@@ -68,19 +68,19 @@ impl OpenGroup {
     /// Moves the pending literal characters into `items`.
     fn flush_literal(&mut self) {
         if !self.text.is_empty() {
-            self.items.push(Subtree::leaf(Hir::literal(std::mem::take(&mut self.text).into_bytes())));
+            self.items.push(RegexSubtree::leaf(Hir::literal(std::mem::take(&mut self.text).into_bytes())));
         }
     }
 
     /// Removes the last character or subtree, as the operand of a repetition.
-    fn pop(&mut self) -> Option<Subtree> {
+    fn pop(&mut self) -> Option<RegexSubtree> {
         let last = self.text.pop();
         self.flush_literal();
-        last.map_or_else(|| self.items.pop(), |c| Some(Subtree::leaf(Hir::literal(c.to_string().into_bytes()))))
+        last.map_or_else(|| self.items.pop(), |c| Some(RegexSubtree::leaf(Hir::literal(c.to_string().into_bytes()))))
     }
 }
 
-struct Parser<'p> {
+struct RegexParser<'p> {
     pattern: &'p str,
     flags: Flags,
     captures: bool,
@@ -92,7 +92,7 @@ struct Parser<'p> {
 /// Parses a pattern. If `captures` is false, the tree has no capture groups.
 pub(super) fn parse(pattern: &str, flags: Flags, captures: bool) -> Result<ParsedRegex, SyntaxError> {
     let mut parser =
-        Parser { pattern, flags, captures, names: vec![None], outer: Vec::new(), group: OpenGroup::default() };
+        RegexParser { pattern, flags, captures, names: vec![None], outer: Vec::new(), group: OpenGroup::default() };
     parser.run()?;
     if !parser.outer.is_empty() {
         return Err(SyntaxError::new("missing closing )", pattern));
@@ -101,7 +101,7 @@ pub(super) fn parse(pattern: &str, flags: Flags, captures: bool) -> Result<Parse
     Ok(ParsedRegex { hir: item.hir, names: parser.names })
 }
 
-impl<'p> Parser<'p> {
+impl<'p> RegexParser<'p> {
     fn run(&mut self) -> Result<(), SyntaxError> {
         let mut rest = self.pattern;
         let mut last_repeat = None;
@@ -174,7 +174,7 @@ impl<'p> Parser<'p> {
     /// Appends a leaf to the open group, and returns `rest` unchanged.
     fn push<'r>(&mut self, hir: Hir, rest: &'r str) -> &'r str {
         self.group.flush_literal();
-        self.group.items.push(Subtree::leaf(hir));
+        self.group.items.push(RegexSubtree::leaf(hir));
         rest
     }
 
@@ -209,7 +209,7 @@ impl<'p> Parser<'p> {
         if let (Some(index), true) = (group.capture, self.captures) {
             // Go allows duplicate group names, so names are stored outside the tree.
             let capture = Capture { index, name: None, sub: Box::new(item.hir) };
-            item = Subtree { hir: Hir::capture(capture), height: item.height + 1, copies: item.copies };
+            item = RegexSubtree { hir: Hir::capture(capture), height: item.height + 1, copies: item.copies };
             self.check_height(&item)?;
         }
         self.group.items.push(item);
@@ -217,7 +217,7 @@ impl<'p> Parser<'p> {
     }
 
     /// Combines the alternatives of the open group into one subtree.
-    fn join_group(&mut self) -> Result<Subtree, SyntaxError> {
+    fn join_group(&mut self) -> Result<RegexSubtree, SyntaxError> {
         self.group.flush_literal();
         let items = std::mem::take(&mut self.group.items);
         let last = self.join(items, Hir::concat)?;
@@ -226,16 +226,16 @@ impl<'p> Parser<'p> {
         self.join(alternatives, Hir::alternation)
     }
 
-    fn join(&self, items: Vec<Subtree>, combine: fn(Vec<Hir>) -> Hir) -> Result<Subtree, SyntaxError> {
+    fn join(&self, items: Vec<RegexSubtree>, combine: fn(Vec<Hir>) -> Hir) -> Result<RegexSubtree, SyntaxError> {
         let inner = items.iter().map(|i| i.height).max().unwrap_or(0);
         let height = if items.len() > 1 { inner + 1 } else { inner.max(1) };
         let copies = items.iter().map(|i| i.copies).max().unwrap_or(1);
-        let item = Subtree { hir: combine(items.into_iter().map(|i| i.hir).collect()), height, copies };
+        let item = RegexSubtree { hir: combine(items.into_iter().map(|i| i.hir).collect()), height, copies };
         self.check_height(&item)?;
         Ok(item)
     }
 
-    fn check_height(&self, item: &Subtree) -> Result<(), SyntaxError> {
+    fn check_height(&self, item: &RegexSubtree) -> Result<(), SyntaxError> {
         if item.height > MAX_HEIGHT {
             return Err(SyntaxError::new("expression nests too deeply", self.pattern));
         }
@@ -315,7 +315,7 @@ impl<'p> Parser<'p> {
             return Err(SyntaxError::new("invalid repeat count", consumed(before, after)));
         }
         let repetition = Repetition { min: min as u32, max: max.map(|m| m as u32), greedy, sub: Box::new(item.hir) };
-        let item = Subtree { hir: Hir::repetition(repetition), height: item.height + 1, copies };
+        let item = RegexSubtree { hir: Hir::repetition(repetition), height: item.height + 1, copies };
         self.check_height(&item)?;
         self.group.items.push(item);
         Ok(after)

@@ -11,14 +11,14 @@ use crate::promql::signature::FunctionName;
 pub fn calendar(name: FunctionName) -> Option<fn(f64) -> f64> {
     use FunctionName as F;
     Some(match name {
-        F::DaysInMonth => |t| days_in_month(Civil::at(t)),
-        F::DayOfMonth => |t| Civil::at(t).day as f64,
+        F::DaysInMonth => |t| days_in_month(CivilTime::at(t)),
+        F::DayOfMonth => |t| CivilTime::at(t).day as f64,
         F::DayOfWeek => |t| (day_and_second(t).0 + 4).rem_euclid(7) as f64,
-        F::DayOfYear => |t| day_of_year(Civil::at(t)),
+        F::DayOfYear => |t| day_of_year(CivilTime::at(t)),
         F::Hour => |t| (day_and_second(t).1 / 3600) as f64,
         F::Minute => |t| (day_and_second(t).1 % 3600 / 60) as f64,
-        F::Month => |t| Civil::at(t).month as f64,
-        F::Year => |t| Civil::at(t).year as f64,
+        F::Month => |t| CivilTime::at(t).month as f64,
+        F::Year => |t| CivilTime::at(t).year as f64,
         _ => return None,
     })
 }
@@ -41,13 +41,13 @@ fn day_and_second(t: f64) -> (i64, i64) {
     ((later / day) as i64, (later % day) as i64)
 }
 
-struct Civil {
+struct CivilTime {
     year: i64,
     month: i64,
     day: i64,
 }
 
-impl Civil {
+impl CivilTime {
     fn at(t: f64) -> Self {
         Self::of_day(day_and_second(t).0)
     }
@@ -69,7 +69,7 @@ fn is_leap(year: i64) -> bool {
     year % 4 == 0 && (year % 100 != 0 || year % 400 == 0)
 }
 
-fn days_in_month(c: Civil) -> f64 {
+fn days_in_month(c: CivilTime) -> f64 {
     match c.month {
         2 => 28.0 + f64::from(is_leap(c.year)),
         4 | 6 | 9 | 11 => 30.0,
@@ -77,7 +77,7 @@ fn days_in_month(c: Civil) -> f64 {
     }
 }
 
-fn day_of_year(c: Civil) -> f64 {
+fn day_of_year(c: CivilTime) -> f64 {
     const BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let leap_day = i64::from(c.month > 2 && is_leap(c.year));
     (BEFORE[(c.month - 1) as usize] + leap_day + c.day) as f64

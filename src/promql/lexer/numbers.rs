@@ -6,7 +6,7 @@
 
 use super::{LexResult, Lexer, is_alphanumeric};
 use crate::model::labels::Quoted;
-use crate::promql::token::Kind;
+use crate::promql::token::TokenKind;
 
 impl Lexer<'_> {
     /// Scans a number or duration whose first character has been consumed.
@@ -15,10 +15,10 @@ impl Lexer<'_> {
         self.before_duration = false;
         self.got_duration = true;
         if self.scan_number() {
-            return Ok(Kind::Number);
+            return Ok(TokenKind::Number);
         }
         if self.scan_rest_of_duration() {
-            return Ok(Kind::Duration);
+            return Ok(TokenKind::Duration);
         }
         let text = &self.text[self.start..self.pos];
         Err(self.error(format!("bad number or duration syntax: {}", Quoted(text))))

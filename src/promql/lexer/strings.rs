@@ -6,7 +6,7 @@
 
 use super::{LexResult, Lexer};
 use crate::promql::error::RawParseError;
-use crate::promql::token::Kind;
+use crate::promql::token::TokenKind;
 
 impl Lexer<'_> {
     /// Scans a string whose opening quote has been consumed.
@@ -14,7 +14,7 @@ impl Lexer<'_> {
         let raw = quote == '`';
         loop {
             match self.bump() {
-                Some(c) if c == quote => return Ok(Kind::String),
+                Some(c) if c == quote => return Ok(TokenKind::String),
                 Some(char::REPLACEMENT_CHARACTER) => return Err(self.error("invalid UTF-8 rune")),
                 None if raw => return Err(self.error("unterminated raw string")),
                 None => return Err(self.error("unterminated quoted string")),

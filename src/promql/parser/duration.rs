@@ -10,15 +10,15 @@ use crate::promql::ast::{DurationExpr, DurationOp, Expr, ExprId};
 use crate::promql::error::RawParseError;
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
-use crate::promql::token::{Keyword, Kind};
+use crate::promql::token::{Keyword, TokenKind};
 
 /// The longest duration that fits in `i64` nanoseconds.
 const MAX_SECONDS: f64 = 9_223_372_036.854_775;
 /// Precedence of a unary sign, equal to that of `*`.
 const SIGN_PRECEDENCE: u8 = 2;
 
-fn operator(kind: Kind) -> Option<(DurationOp, u8)> {
-    let Kind::Op(op) = kind else { return None };
+fn operator(kind: TokenKind) -> Option<(DurationOp, u8)> {
+    let TokenKind::Op(op) = kind else { return None };
     Some(match op {
         BinaryOp::Add => (DurationOp::Add, 1),
         BinaryOp::Sub => (DurationOp::Sub, 1),
@@ -41,13 +41,13 @@ impl Parser<'_> {
     pub(super) fn duration_of_offset(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         self.duration_budget = DURATION_LIMIT;
         let sign = self.sign()?;
-        let parenthesised = self.peek()?.kind == Kind::LeftParen;
+        let parenthesised = self.peek()?.kind == TokenKind::LeftParen;
         match sign {
             None if parenthesised => self.duration_operation(1, context),
             None => self.duration_primary(context),
             Some((negative, span)) => {
                 let token = self.peek()?;
-                if matches!(token.kind, Kind::Op(_)) {
+                if matches!(token.kind, TokenKind::Op(_)) {
                     return Err(self.unexpected(token, context));
                 }
                 let operand = self.duration_primary(context)?;
@@ -93,36 +93,36 @@ impl Parser<'_> {
             return self.within_range(id, span);
         }
         match token.kind {
-            Kind::Word(Keyword::Step) => self.duration_variable(DurationOp::Step, context),
-            Kind::Word(Keyword::Range) => self.duration_variable(DurationOp::Range, context),
-            Kind::Word(Keyword::MinOf) => self.duration_function(DurationOp::Min, context),
-            Kind::Word(Keyword::MaxOf) => self.duration_function(DurationOp::Max, context),
-            Kind::LeftParen => self.duration_in_parens(context),
+            TokenKind::Word(Keyword::Step) => self.duration_variable(DurationOp::Step, context),
+            TokenKind::Word(Keyword::Range) => self.duration_variable(DurationOp::Range, context),
+            TokenKind::Word(Keyword::MinOf) => self.duration_function(DurationOp::Min, context),
+            TokenKind::Word(Keyword::MaxOf) => self.duration_function(DurationOp::Max, context),
+            TokenKind::LeftParen => self.duration_in_parens(context),
             _ => Err(self.unexpected(token, context)),
         }
     }
 
     fn duration_variable(&mut self, op: DurationOp, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let name = self.take()?;
-        self.expect(Kind::LeftParen, context)?;
-        let close = self.expect(Kind::RightParen, context)?;
+        self.expect(TokenKind::LeftParen, context)?;
+        let close = self.expect(TokenKind::RightParen, context)?;
         Ok(self.push_duration(op, None, None, name.span.to(close.span)))
     }
 
     fn duration_function(&mut self, op: DurationOp, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let name = self.take()?;
-        self.expect(Kind::LeftParen, context)?;
+        self.expect(TokenKind::LeftParen, context)?;
         let lhs = self.duration_operation(1, context)?;
-        self.expect(Kind::Comma, context)?;
+        self.expect(TokenKind::Comma, context)?;
         let rhs = self.duration_operation(1, context)?;
-        let close = self.expect(Kind::RightParen, context)?;
+        let close = self.expect(TokenKind::RightParen, context)?;
         Ok(self.push_duration(op, Some(lhs), Some(rhs), name.span.to(close.span)))
     }
 
     fn duration_in_parens(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let open = self.take()?;
         let inner = self.duration_operation(1, context)?;
-        let close = self.expect(Kind::RightParen, context)?;
+        let close = self.expect(TokenKind::RightParen, context)?;
         if let Expr::Duration(expr) = self.ast.expr_mut(inner) {
             expr.wrapped = true;
             return Ok(inner);

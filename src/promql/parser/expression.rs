@@ -13,7 +13,7 @@ use crate::promql::literal;
 use crate::promql::operator::{AggregateOp, BinaryOp};
 use crate::promql::position::Span;
 use crate::promql::signature::Function;
-use crate::promql::token::{Keyword, Kind, Token};
+use crate::promql::token::{Keyword, Token, TokenKind};
 
 /// Precedence of a unary sign.
 const SIGN_PRECEDENCE: u8 = 5;
@@ -22,7 +22,7 @@ const AGGREGATION: SyntaxContext = SyntaxContext { construct: "aggregation", exp
 const NO_CONTEXT: SyntaxContext = SyntaxContext { construct: "", expected: "" };
 
 /// An unfinished construct awaiting an operand.
-pub(super) enum Frame {
+pub(super) enum ParseFrame {
     Sign { negative: bool, start: u32 },
     Binary { op: BinaryOp, lhs: ExprId, return_bool: bool, matching: Box<Matching> },
     Paren { start: u32 },
@@ -56,7 +56,7 @@ fn precedence(op: BinaryOp) -> u8 {
 
 impl Parser<'_> {
     pub(super) fn whole_expression(&mut self) -> Result<ExprId, RawParseError> {
-        if self.peek()?.kind == Kind::Eof {
+        if self.peek()?.kind == TokenKind::Eof {
             return Err(RawParseError::new(Span::default(), "no expression found in input"));
         }
         let mut next = ParseState::Operand;
@@ -74,23 +74,23 @@ impl Parser<'_> {
             return Ok(ParseState::Operator(self.push(Expr::Number { value, duration }, span)));
         }
         if let Some((negative, span)) = self.sign()? {
-            self.stack.push(Frame::Sign { negative, start: span.start });
+            self.stack.push(ParseFrame::Sign { negative, start: span.start });
             return Ok(ParseState::Operand);
         }
         let token = self.peek()?;
         match token.kind {
-            Kind::String => {
+            TokenKind::String => {
                 self.take()?;
                 let bytes = literal::unquote(token.text(self.text)).into_boxed_slice();
                 Ok(ParseState::Operator(self.push(Expr::String(bytes), token.span)))
             }
-            Kind::LeftParen => {
+            TokenKind::LeftParen => {
                 self.take()?;
-                self.stack.push(Frame::Paren { start: token.span.start });
+                self.stack.push(ParseFrame::Paren { start: token.span.start });
                 Ok(ParseState::Operand)
             }
-            Kind::LeftBrace => Ok(ParseState::Operator(self.vector_selector(None)?)),
-            Kind::Aggregate(op) => self.aggregate(op),
+            TokenKind::LeftBrace => Ok(ParseState::Operator(self.vector_selector(None)?)),
+            TokenKind::Aggregate(op) => self.aggregate(op),
             kind if kind.is_metric_name() => self.call_or_selector(),
             _ => Err(self.unexpected_here(token)),
         }
@@ -99,14 +99,15 @@ impl Parser<'_> {
     /// Parses a name as a function call if a parenthesis follows, otherwise as a selector.
     fn call_or_selector(&mut self) -> Result<ParseState, RawParseError> {
         let name = self.take()?;
-        let callable = name.kind == Kind::Identifier || matches!(name.kind, Kind::Word(word) if word.is_function());
-        if !callable || self.take_if(Kind::LeftParen)?.is_none() {
+        let callable =
+            name.kind == TokenKind::Identifier || matches!(name.kind, TokenKind::Word(word) if word.is_function());
+        if !callable || self.take_if(TokenKind::LeftParen)?.is_none() {
             return Ok(ParseState::Operator(self.vector_selector(Some(name))?));
         }
-        if self.take_if(Kind::RightParen)?.is_some() {
+        if self.take_if(TokenKind::RightParen)?.is_some() {
             return self.close_call(name, Vec::new()).map(ParseState::Operator);
         }
-        self.stack.push(Frame::Call { name, args: Vec::new() });
+        self.stack.push(ParseFrame::Call { name, args: Vec::new() });
         Ok(ParseState::Operand)
     }
 
@@ -114,22 +115,22 @@ impl Parser<'_> {
         let name = self.take()?;
         let start = name.span.start;
         let next = self.peek()?.kind;
-        if !matches!(next, Kind::LeftParen | Kind::Word(Keyword::By | Keyword::Without)) {
+        if !matches!(next, TokenKind::LeftParen | TokenKind::Word(Keyword::By | Keyword::Without)) {
             return Ok(ParseState::Operator(self.vector_selector(Some(name))?));
         }
         let grouping = self.grouping()?;
-        self.expect(Kind::LeftParen, AGGREGATION)?;
-        if self.take_if(Kind::RightParen)?.is_some() {
+        self.expect(TokenKind::LeftParen, AGGREGATION)?;
+        if self.take_if(TokenKind::RightParen)?.is_some() {
             return self.close_aggregate(op, start, grouping, Vec::new()).map(ParseState::Operator);
         }
-        self.stack.push(Frame::Aggregate { op, start, grouping, args: Vec::new() });
+        self.stack.push(ParseFrame::Aggregate { op, start, grouping, args: Vec::new() });
         Ok(ParseState::Operand)
     }
 
     fn grouping(&mut self) -> Result<Option<Grouping>, RawParseError> {
         let without = match self.peek()?.kind {
-            Kind::Word(Keyword::By) => false,
-            Kind::Word(Keyword::Without) => true,
+            TokenKind::Word(Keyword::By) => false,
+            TokenKind::Word(Keyword::Without) => true,
             _ => return Ok(None),
         };
         self.take()?;
@@ -139,16 +140,16 @@ impl Parser<'_> {
     fn operator(&mut self, value: ExprId) -> Result<ParseState, RawParseError> {
         let token = self.peek()?;
         match token.kind {
-            Kind::LeftBracket => self.range(value).map(ParseState::Operator),
-            Kind::At => self.at(value).map(ParseState::Operator),
-            Kind::Word(Keyword::Offset) => self.offset(value).map(ParseState::Operator),
-            Kind::Word(Keyword::Anchored) => self.extend_range(value, true).map(ParseState::Operator),
-            Kind::Word(Keyword::Smoothed) => self.extend_range(value, false).map(ParseState::Operator),
-            Kind::Op(op) => {
+            TokenKind::LeftBracket => self.range(value).map(ParseState::Operator),
+            TokenKind::At => self.at(value).map(ParseState::Operator),
+            TokenKind::Word(Keyword::Offset) => self.offset(value).map(ParseState::Operator),
+            TokenKind::Word(Keyword::Anchored) => self.extend_range(value, true).map(ParseState::Operator),
+            TokenKind::Word(Keyword::Smoothed) => self.extend_range(value, false).map(ParseState::Operator),
+            TokenKind::Op(op) => {
                 let lhs = self.reduce(value, Some(op))?;
                 self.take()?;
                 let (return_bool, matching) = self.binary_modifiers()?;
-                self.stack.push(Frame::Binary { op, lhs, return_bool, matching: Box::new(matching) });
+                self.stack.push(ParseFrame::Binary { op, lhs, return_bool, matching: Box::new(matching) });
                 Ok(ParseState::Operand)
             }
             _ => {
@@ -161,25 +162,25 @@ impl Parser<'_> {
     /// Handles the token after a complete expression, which must end an argument, a parenthesis or the query.
     fn close(&mut self, value: ExprId, token: Token) -> Result<ParseState, RawParseError> {
         match (self.stack.pop(), token.kind) {
-            (None, Kind::Eof) => Ok(ParseState::Done(value)),
-            (Some(Frame::Paren { start }), Kind::RightParen) => {
+            (None, TokenKind::Eof) => Ok(ParseState::Done(value)),
+            (Some(ParseFrame::Paren { start }), TokenKind::RightParen) => {
                 self.take()?;
                 let span = Span { start, end: token.span.end };
                 Ok(ParseState::Operator(self.push(Expr::Paren(value), span)))
             }
-            (Some(Frame::Call { name, mut args }), Kind::RightParen) => {
+            (Some(ParseFrame::Call { name, mut args }), TokenKind::RightParen) => {
                 self.take()?;
                 args.push(value);
                 self.close_call(name, args).map(ParseState::Operator)
             }
-            (Some(Frame::Aggregate { op, start, grouping, mut args }), Kind::RightParen) => {
+            (Some(ParseFrame::Aggregate { op, start, grouping, mut args }), TokenKind::RightParen) => {
                 self.take()?;
                 args.push(value);
                 self.close_aggregate(op, start, grouping, args).map(ParseState::Operator)
             }
-            (Some(mut frame @ (Frame::Call { .. } | Frame::Aggregate { .. })), Kind::Comma) => {
+            (Some(mut frame @ (ParseFrame::Call { .. } | ParseFrame::Aggregate { .. })), TokenKind::Comma) => {
                 self.take()?;
-                if let Frame::Call { args, .. } | Frame::Aggregate { args, .. } = &mut frame {
+                if let ParseFrame::Call { args, .. } | ParseFrame::Aggregate { args, .. } = &mut frame {
                     args.push(value);
                 }
                 self.stack.push(frame);
@@ -199,8 +200,8 @@ impl Parser<'_> {
     fn reduce(&mut self, mut value: ExprId, op: Option<BinaryOp>) -> Result<ExprId, RawParseError> {
         loop {
             let pending = match self.stack.last() {
-                Some(Frame::Sign { .. }) => SIGN_PRECEDENCE,
-                Some(Frame::Binary { op, .. }) => precedence(*op),
+                Some(ParseFrame::Sign { .. }) => SIGN_PRECEDENCE,
+                Some(ParseFrame::Binary { op, .. }) => precedence(*op),
                 _ => return Ok(value),
             };
             // Operators of one precedence associate to the left, `^` to the right.
@@ -208,8 +209,8 @@ impl Parser<'_> {
                 return Ok(value);
             }
             value = match self.stack.pop() {
-                Some(Frame::Sign { negative, start }) => self.apply_sign(negative, start, value),
-                Some(Frame::Binary { op, lhs, return_bool, matching }) => {
+                Some(ParseFrame::Sign { negative, start }) => self.apply_sign(negative, start, value),
+                Some(ParseFrame::Binary { op, lhs, return_bool, matching }) => {
                     self.apply_binary(op, lhs, value, return_bool, *matching)?
                 }
                 _ => return Ok(value),
@@ -251,7 +252,7 @@ impl Parser<'_> {
         let text = name.text(self.text);
         // Function names that are also keywords are case-insensitive.
         let function = match name.kind {
-            Kind::Word(_) => Function::by_name(&text.to_ascii_lowercase()),
+            TokenKind::Word(_) => Function::by_name(&text.to_ascii_lowercase()),
             _ => Function::by_name(text),
         };
         let Some(function) = function else {
@@ -299,7 +300,7 @@ impl Parser<'_> {
 
     /// The error for an unexpected token, which mentions an enclosing aggregation if there is one.
     fn unexpected_here(&self, token: Token) -> RawParseError {
-        let inside = self.stack.iter().any(|frame| matches!(frame, Frame::Aggregate { .. }));
+        let inside = self.stack.iter().any(|frame| matches!(frame, ParseFrame::Aggregate { .. }));
         self.unexpected(token, if inside { AGGREGATION } else { NO_CONTEXT })
     }
 }

@@ -23,7 +23,7 @@ use super::error::{ParseError, RawParseError};
 use super::lexer::Lexer;
 use super::operator::BinaryOp;
 use super::position::Span;
-use super::token::{Kind, Token};
+use super::token::{Token, TokenKind};
 use crate::model::{Labels, Matcher};
 
 mod duration;
@@ -114,7 +114,7 @@ struct Parser<'a> {
     last_closing: u32,
     options: ParseOptions,
     ast: Ast,
-    stack: Vec<expression::Frame>,
+    stack: Vec<expression::ParseFrame>,
     duration_budget: usize,
     /// Bytes of compiled regular expressions.
     pattern_bytes: usize,
@@ -162,19 +162,23 @@ impl<'a> Parser<'a> {
         self.peeked = None;
         if matches!(
             token.kind,
-            Kind::RightBrace | Kind::RightParen | Kind::RightBracket | Kind::Duration | Kind::Number
+            TokenKind::RightBrace
+                | TokenKind::RightParen
+                | TokenKind::RightBracket
+                | TokenKind::Duration
+                | TokenKind::Number
         ) {
             self.last_closing = token.span.end;
         }
         Ok(token)
     }
 
-    fn take_if(&mut self, kind: Kind) -> Result<Option<Token>, RawParseError> {
+    fn take_if(&mut self, kind: TokenKind) -> Result<Option<Token>, RawParseError> {
         if self.peek()?.kind == kind { self.take().map(Some) } else { Ok(None) }
     }
 
     /// Consumes a token of the given kind, or fails with a syntax error.
-    fn expect(&mut self, kind: Kind, context: SyntaxContext) -> Result<Token, RawParseError> {
+    fn expect(&mut self, kind: TokenKind, context: SyntaxContext) -> Result<Token, RawParseError> {
         let token = self.peek()?;
         if token.kind == kind { self.take() } else { Err(self.unexpected(token, context)) }
     }
@@ -194,7 +198,7 @@ impl<'a> Parser<'a> {
     fn sign(&mut self) -> Result<Option<(bool, Span)>, RawParseError> {
         let token = self.peek()?;
         Ok(match token.kind {
-            Kind::Op(op @ (BinaryOp::Add | BinaryOp::Sub)) => {
+            TokenKind::Op(op @ (BinaryOp::Add | BinaryOp::Sub)) => {
                 self.take()?;
                 Some((op == BinaryOp::Sub, token.span))
             }
@@ -206,8 +210,8 @@ impl<'a> Parser<'a> {
     fn literal(&mut self) -> Result<Option<(f64, bool, Span)>, RawParseError> {
         let token = self.peek()?;
         let (value, duration) = match token.kind {
-            Kind::Number => (super::literal::number(token.text(self.text)), false),
-            Kind::Duration => (super::literal::duration_seconds(token.text(self.text)), true),
+            TokenKind::Number => (super::literal::number(token.text(self.text)), false),
+            TokenKind::Duration => (super::literal::duration_seconds(token.text(self.text)), true),
             _ => return Ok(None),
         };
         self.take()?;
@@ -241,7 +245,7 @@ impl<'a> Parser<'a> {
 
     /// Size of the AST and the parser stack. Vectors count three times, because growing briefly needs both buffers.
     fn held_bytes(&self) -> usize {
-        let lists = size_of::<Node>() * self.ast.nodes.len() + size_of::<expression::Frame>() * self.stack.len();
+        let lists = size_of::<Node>() * self.ast.nodes.len() + size_of::<expression::ParseFrame>() * self.stack.len();
         self.node_bytes + 3 * lists
     }
 }

@@ -12,7 +12,7 @@ use crate::model::labels::quote_bytes;
 use crate::promql::ast::{Cardinality, Matching};
 use crate::promql::error::RawParseError;
 use crate::promql::literal::unquote;
-use crate::promql::token::{Keyword, Kind};
+use crate::promql::token::{Keyword, TokenKind};
 
 const LABEL: SyntaxContext = SyntaxContext { construct: "grouping opts", expected: "label" };
 const OPEN: SyntaxContext = SyntaxContext { construct: "grouping opts", expected: "\"(\"" };
@@ -23,11 +23,11 @@ impl Parser<'_> {
     /// Parses the modifiers between an operator and its right operand; the flag is set for `bool`.
     pub(super) fn binary_modifiers(&mut self) -> Result<(bool, Matching), RawParseError> {
         let mut matching = Matching::default();
-        let return_bool = self.take_if(Kind::Word(Keyword::Bool))?.is_some();
+        let return_bool = self.take_if(TokenKind::Word(Keyword::Bool))?.is_some();
         let kind = self.peek()?.kind;
-        if matches!(kind, Kind::Word(Keyword::On | Keyword::Ignoring)) {
+        if matches!(kind, TokenKind::Word(Keyword::On | Keyword::Ignoring)) {
             self.take()?;
-            matching.on = kind == Kind::Word(Keyword::On);
+            matching.on = kind == TokenKind::Word(Keyword::On);
             matching.labels = self.label_list()?;
             self.group_modifier(&mut matching)?;
         }
@@ -37,14 +37,14 @@ impl Parser<'_> {
 
     fn group_modifier(&mut self, matching: &mut Matching) -> Result<(), RawParseError> {
         matching.cardinality = match self.peek()?.kind {
-            Kind::Word(Keyword::GroupLeft) => Cardinality::ManyToOne,
-            Kind::Word(Keyword::GroupRight) => Cardinality::OneToMany,
+            TokenKind::Word(Keyword::GroupLeft) => Cardinality::ManyToOne,
+            TokenKind::Word(Keyword::GroupRight) => Cardinality::OneToMany,
             _ => return Ok(()),
         };
         self.take()?;
         let next = self.peek()?;
-        let fill = matches!(next.kind, Kind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight));
-        if next.kind == Kind::LeftParen {
+        let fill = matches!(next.kind, TokenKind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight));
+        if next.kind == TokenKind::LeftParen {
             matching.include = self.label_list()?;
         } else if !fill && !next.kind.starts_expression() {
             return Err(self.unexpected(next, OPEN));
@@ -53,18 +53,18 @@ impl Parser<'_> {
     }
 
     fn fill_modifiers(&mut self, matching: &mut Matching) -> Result<(), RawParseError> {
-        if self.take_if(Kind::Word(Keyword::Fill))?.is_some() {
+        if self.take_if(TokenKind::Word(Keyword::Fill))?.is_some() {
             let value = self.fill_value()?;
             (matching.fill_left, matching.fill_right) = (Some(value), Some(value));
             return Ok(());
         }
         loop {
             match self.peek()?.kind {
-                Kind::Word(Keyword::FillLeft) if matching.fill_left.is_none() => {
+                TokenKind::Word(Keyword::FillLeft) if matching.fill_left.is_none() => {
                     self.take()?;
                     matching.fill_left = Some(self.fill_value()?);
                 }
-                Kind::Word(Keyword::FillRight) if matching.fill_right.is_none() => {
+                TokenKind::Word(Keyword::FillRight) if matching.fill_right.is_none() => {
                     self.take()?;
                     matching.fill_right = Some(self.fill_value()?);
                 }
@@ -74,24 +74,24 @@ impl Parser<'_> {
     }
 
     fn fill_value(&mut self) -> Result<f64, RawParseError> {
-        self.expect(Kind::LeftParen, NO_CONTEXT)?;
+        self.expect(TokenKind::LeftParen, NO_CONTEXT)?;
         let negative = self.sign()?.is_some_and(|(negative, _)| negative);
         let Some((value, ..)) = self.literal()? else {
             let token = self.peek()?;
             return Err(self.unexpected(token, NO_CONTEXT));
         };
-        self.expect(Kind::RightParen, NO_CONTEXT)?;
+        self.expect(TokenKind::RightParen, NO_CONTEXT)?;
         Ok(if negative { -value } else { value })
     }
 
     /// `(a, b, "c.d")`; a trailing comma is allowed.
     pub(super) fn label_list(&mut self) -> Result<Vec<Arc<str>>, RawParseError> {
-        self.expect(Kind::LeftParen, OPEN)?;
+        self.expect(TokenKind::LeftParen, OPEN)?;
         let mut labels: Vec<Arc<str>> = Vec::new();
-        while self.take_if(Kind::RightParen)?.is_none() {
+        while self.take_if(TokenKind::RightParen)?.is_none() {
             let token = self.peek()?;
             match token.kind {
-                Kind::String => {
+                TokenKind::String => {
                     self.take()?;
                     let name = unquote(token.text(self.text));
                     match std::str::from_utf8(&name) {
@@ -108,8 +108,8 @@ impl Parser<'_> {
                 }
                 _ => return Err(self.unexpected(token, LABEL)),
             }
-            if self.peek()?.kind != Kind::RightParen {
-                self.expect(Kind::Comma, SEPARATOR)?;
+            if self.peek()?.kind != TokenKind::RightParen {
+                self.expect(TokenKind::Comma, SEPARATOR)?;
             }
         }
         Ok(labels)

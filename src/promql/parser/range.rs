@@ -9,7 +9,7 @@ use crate::promql::ast::{At, Expr, ExprId, MatrixSelector, Shift, Subquery, Vect
 use crate::promql::error::RawParseError;
 use crate::promql::literal::seconds_to_ms;
 use crate::promql::position::Span;
-use crate::promql::token::{Keyword, Kind, Token};
+use crate::promql::token::{Keyword, Token, TokenKind};
 
 const RANGE: SyntaxContext =
     SyntaxContext { construct: "subquery or range selector", expected: "number, duration, step(), or range()" };
@@ -25,18 +25,18 @@ impl Parser<'_> {
     pub(super) fn range(&mut self, operand: ExprId) -> Result<ExprId, RawParseError> {
         let open = self.take()?;
         let (range_ms, range_expr) = self.positive_duration(RANGE)?;
-        if let Some(close) = self.take_if(Kind::RightBracket)? {
+        if let Some(close) = self.take_if(TokenKind::RightBracket)? {
             self.check_range(operand, open.span.to(close.span))?;
             let matrix = MatrixSelector { vector: operand, range_ms, range_expr };
             let span = self.ast.span(operand).to(close.span);
             return Ok(self.push(Expr::Matrix(matrix), span));
         }
-        self.expect(Kind::Colon, COLON)?;
+        self.expect(TokenKind::Colon, COLON)?;
         let (mut step_ms, mut step_expr) = (0, None);
-        if self.peek()?.kind != Kind::RightBracket {
+        if self.peek()?.kind != TokenKind::RightBracket {
             (step_ms, step_expr) = self.positive_duration(STEP)?;
         }
-        let close = self.expect(Kind::RightBracket, CLOSE)?;
+        let close = self.expect(TokenKind::RightBracket, CLOSE)?;
         let shift = Shift::default();
         let subquery = Subquery { expr: operand, range_ms, range_expr, step_ms, step_expr, shift };
         let span = self.ast.span(operand).to(close.span);
@@ -73,8 +73,8 @@ impl Parser<'_> {
         let token = self.peek()?;
         let span = self.ast.span(operand);
         let at = match token.kind {
-            Kind::Word(Keyword::Start) => self.at_word(At::Start)?,
-            Kind::Word(Keyword::End) => self.at_word(At::End)?,
+            TokenKind::Word(Keyword::Start) => self.at_word(At::Start)?,
+            TokenKind::Word(Keyword::End) => self.at_word(At::End)?,
             _ => self.at_timestamp(token, span)?,
         };
         let Some(shift) = self.shift_mut(operand) else {
@@ -90,8 +90,8 @@ impl Parser<'_> {
 
     fn at_word(&mut self, at: At) -> Result<At, RawParseError> {
         self.take()?;
-        self.expect(Kind::LeftParen, AT)?;
-        self.expect(Kind::RightParen, AT)?;
+        self.expect(TokenKind::LeftParen, AT)?;
+        self.expect(TokenKind::RightParen, AT)?;
         Ok(at)
     }
 

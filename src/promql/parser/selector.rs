@@ -13,7 +13,7 @@ use crate::model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher};
 use crate::promql::ast::{Expr, ExprId, Shift, VectorSelector};
 use crate::promql::error::RawParseError;
 use crate::promql::operator::BinaryOp;
-use crate::promql::token::{Kind, Token};
+use crate::promql::token::{Token, TokenKind};
 
 const MATCHING: &str = "label matching";
 const MATCHER: SyntaxContext = SyntaxContext { construct: MATCHING, expected: "identifier or \"}\"" };
@@ -33,7 +33,7 @@ impl Parser<'_> {
         let start = name.map_or(self.peek()?.span, |token| token.span);
         let mut span = start;
         let mut matchers = Vec::new();
-        if self.peek()?.kind == Kind::LeftBrace {
+        if self.peek()?.kind == TokenKind::LeftBrace {
             matchers = self.matchers()?;
             span.end = self.last_closing;
         }
@@ -54,12 +54,12 @@ impl Parser<'_> {
     pub(super) fn whole_selector(&mut self) -> Result<Vec<Matcher>, RawParseError> {
         let token = self.peek()?;
         let name = match token.kind {
-            Kind::LeftBrace => None,
+            TokenKind::LeftBrace => None,
             kind if kind.is_metric_name() => Some(self.take()?),
             _ => return Err(self.unexpected(token, NO_CONTEXT)),
         };
         let id = self.vector_selector(name)?;
-        self.expect(Kind::Eof, NO_CONTEXT)?;
+        self.expect(TokenKind::Eof, NO_CONTEXT)?;
         Ok(match self.ast.expr_mut(id) {
             Expr::Vector(selector) => std::mem::take(&mut selector.matchers),
             _ => Vec::new(),
@@ -69,10 +69,10 @@ impl Parser<'_> {
     fn matchers(&mut self) -> Result<Vec<Matcher>, RawParseError> {
         self.take()?;
         let mut matchers = Vec::new();
-        while self.take_if(Kind::RightBrace)?.is_none() {
+        while self.take_if(TokenKind::RightBrace)?.is_none() {
             matchers.push(self.matcher()?);
-            if self.peek()?.kind != Kind::RightBrace {
-                self.expect(Kind::Comma, SEPARATOR)?;
+            if self.peek()?.kind != TokenKind::RightBrace {
+                self.expect(TokenKind::Comma, SEPARATOR)?;
             }
         }
         Ok(matchers)
@@ -82,22 +82,22 @@ impl Parser<'_> {
     fn matcher(&mut self) -> Result<Matcher, RawParseError> {
         let label = self.peek()?;
         let name = match label.kind {
-            Kind::Identifier => label.text(self.text).to_owned(),
-            Kind::String => self.utf8_string(label)?,
+            TokenKind::Identifier => label.text(self.text).to_owned(),
+            TokenKind::String => self.utf8_string(label)?,
             _ => return Err(self.unexpected(label, MATCHER)),
         };
         self.take()?;
         let operator = self.peek()?;
         let op = match operator.kind {
-            Kind::Assign => MatchOp::Equal,
-            Kind::Op(BinaryOp::Ne) => MatchOp::NotEqual,
-            Kind::EqualRegex => MatchOp::Regex,
-            Kind::NotEqualRegex => MatchOp::NotRegex,
-            _ if label.kind == Kind::String => return Ok(Matcher::equal(METRIC_NAME, &name)),
+            TokenKind::Assign => MatchOp::Equal,
+            TokenKind::Op(BinaryOp::Ne) => MatchOp::NotEqual,
+            TokenKind::EqualRegex => MatchOp::Regex,
+            TokenKind::NotEqualRegex => MatchOp::NotRegex,
+            _ if label.kind == TokenKind::String => return Ok(Matcher::equal(METRIC_NAME, &name)),
             _ => return Err(self.unexpected(operator, OPERATOR)),
         };
         self.take()?;
-        let value = self.expect(Kind::String, VALUE)?;
+        let value = self.expect(TokenKind::String, VALUE)?;
         let pattern = self.utf8_string(value)?;
         let span = label.span.to(value.span);
         let is_regex = matches!(op, MatchOp::Regex | MatchOp::NotRegex);
@@ -129,7 +129,7 @@ impl Parser<'_> {
                 return Ok((labels.set(METRIC_NAME, token.text(self.text)).build(), end));
             }
         }
-        if self.take_if(Kind::LeftBrace)?.is_some() {
+        if self.take_if(TokenKind::LeftBrace)?.is_some() {
             self.label_set(&mut labels)?;
             end = self.last_closing as usize;
         }
@@ -140,23 +140,23 @@ impl Parser<'_> {
     }
 
     fn label_set(&mut self, labels: &mut LabelsBuilder) -> Result<(), RawParseError> {
-        while self.take_if(Kind::RightBrace)?.is_none() {
+        while self.take_if(TokenKind::RightBrace)?.is_none() {
             let label = self.peek()?;
             let name = match label.kind {
-                Kind::Identifier => label.text(self.text).to_owned(),
-                Kind::String => self.utf8_string(label)?,
+                TokenKind::Identifier => label.text(self.text).to_owned(),
+                TokenKind::String => self.utf8_string(label)?,
                 _ => return Err(self.unexpected(label, SET_ITEM)),
             };
             self.take()?;
-            if self.peek()?.kind != Kind::Assign && label.kind == Kind::String {
+            if self.peek()?.kind != TokenKind::Assign && label.kind == TokenKind::String {
                 labels.set(METRIC_NAME, &name);
             } else {
-                self.expect(Kind::Assign, SET_OPERATOR)?;
-                let value = self.expect(Kind::String, SET_VALUE)?;
+                self.expect(TokenKind::Assign, SET_OPERATOR)?;
+                let value = self.expect(TokenKind::String, SET_VALUE)?;
                 labels.set(&name, &self.utf8_string(value)?);
             }
-            if self.peek()?.kind != Kind::RightBrace {
-                self.expect(Kind::Comma, SET_SEPARATOR)?;
+            if self.peek()?.kind != TokenKind::RightBrace {
+                self.expect(TokenKind::Comma, SET_SEPARATOR)?;
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ const INFO_METRICS: &str = ".+_info";
 
 /// Plans a checked AST for the steps of `grid`. Duration expressions must already be folded.
 pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
-    let mut builder = Builder {
+    let mut builder = PlanBuilder {
         ast,
         query: grid,
         options,
@@ -82,7 +82,7 @@ enum PlanTask {
     Repeat(StepGrid),
 }
 
-struct Builder<'a> {
+struct PlanBuilder<'a> {
     ast: &'a Ast,
     query: StepGrid,
     options: PlanOptions,
@@ -97,7 +97,7 @@ struct Builder<'a> {
     built: Vec<NodeId>,
 }
 
-impl Builder<'_> {
+impl PlanBuilder<'_> {
     fn of(&self, id: ExprId) -> Invariance {
         self.invariance[id.0 as usize]
     }

@@ -36,7 +36,7 @@ pub(super) fn share(plan: &mut Plan) {
 struct Sharing {
     nodes: Vec<PlanNode>,
     /// The subtree start and equivalence class of each node.
-    subtrees: Vec<Subtree>,
+    subtrees: Vec<PlanSubtree>,
     classes: HashMap<Box<[u8]>, u32>,
     /// The first materialised node of each class.
     first: Vec<Option<NodeId>>,
@@ -44,7 +44,7 @@ struct Sharing {
 }
 
 #[derive(Clone, Copy)]
-struct Subtree {
+struct PlanSubtree {
     begin: u32,
     class: u32,
 }
@@ -71,7 +71,7 @@ impl Sharing {
                 self.nodes.push(node);
             }
         }
-        self.subtrees.push(Subtree { begin, class });
+        self.subtrees.push(PlanSubtree { begin, class });
         NodeId(self.nodes.len() as u32 - 1)
     }
 

@@ -30,7 +30,7 @@ use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::query::frontend::QueryEvaluator;
 use crate::query::heads::LocalShards;
 use crate::query::metrics::Distribution;
-use crate::query::partitions::{Partitions, only_map};
+use crate::query::partitions::{ShardSubset, only_map};
 use crate::query::querier::Querier;
 use crate::query::source::RestrictedSource;
 
@@ -58,7 +58,7 @@ impl QueryEvaluator<'_> {
         }
         let local = self.runtime.block_on(self.source.local());
         let (map, missing) = self.source.querier.missing(local)?;
-        let local = local.restricted(Partitions::of(map, |shard| !missing.contains(&shard)))?;
+        let local = local.restricted(ShardSubset::of(map, |shard| !missing.contains(&shard)))?;
         let budget = &self.active.budget;
         let held = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();

@@ -30,7 +30,7 @@ use crate::promql::{ParseOptions, parse_within};
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
 use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
-use crate::query::partitions::{Partitions, only_map};
+use crate::query::partitions::{ShardSubset, only_map};
 use crate::query::querier::Querier;
 use crate::query::source::RestrictedSource;
 
@@ -149,7 +149,7 @@ impl FragmentRequest {
         let (plan, fragments) = self.plan(engine, active)?;
         let source = querier.source(active);
         let local = runtime.block_on(source.local());
-        let only = Partitions::of(self.map, |shard| self.of.contains(&shard.0));
+        let only = ShardSubset::of(self.map, |shard| self.of.contains(&shard.0));
         let known =
             only_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
         let absent = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");

@@ -50,9 +50,9 @@ struct ExtractedPart {
 }
 
 /// Cancels the extraction when its request is dropped.
-struct CancelOnDrop(CancelToken);
+struct ExtractionGuard(CancelToken);
 
-impl Drop for CancelOnDrop {
+impl Drop for ExtractionGuard {
     fn drop(&mut self) {
         self.0.cancel();
     }
@@ -93,7 +93,7 @@ impl HeadServer {
         let permit = self.permits.acquire(&query.tenant).await?;
         let cancel = CancelToken::default();
         let budget = QueryBudget::new(Arc::clone(&self.node), max_bytes, cancel.clone());
-        let _guard = CancelOnDrop(cancel);
+        let _guard = ExtractionGuard(cancel);
         let extraction = work::offload(async move {
             let _permit = permit;
             extract(&shard, &query, budget)

@@ -8,10 +8,10 @@ use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
 use crate::raft::log::Log;
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Payload, Vote};
-use crate::raft::writer::{WriteCallback, WriterOptions};
+use crate::raft::writer::{LogWriterOptions, WriteCallback};
 
-const OPTIONS: WriterOptions =
-    WriterOptions { segment_bytes: 700, log_bytes: u64::MAX, cache_bytes: 200, recycle: true };
+const OPTIONS: LogWriterOptions =
+    LogWriterOptions { segment_bytes: 700, log_bytes: u64::MAX, cache_bytes: 200, recycle: true };
 
 fn open(disk: &SimDisk) -> Result<Arc<Log>, RaftError> {
     Log::open(Arc::new(disk.clone()), PathBuf::from("/log"), OPTIONS, LogContext::new(clock(), metrics()))

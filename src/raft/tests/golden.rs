@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::*;
-use crate::raft::codec::{Checkpoint, put_checkpoint};
+use crate::raft::codec::{GroupCheckpoint, put_checkpoint};
 use crate::raft::context::LogContext;
 use crate::raft::frame::{BatchBuf, FrameHeader, FrameKind};
 use crate::raft::log::Log;
 use crate::raft::segment::{SegmentHeader, Segments};
 use crate::raft::types::{Command, Entry, LeaderId, LogId, Membership, Payload, Peer, Vote};
-use crate::raft::writer::WriterOptions;
+use crate::raft::writer::LogWriterOptions;
 use crate::testkit::golden::golden;
 
-const OPTIONS: WriterOptions =
-    WriterOptions { segment_bytes: 4096, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
+const OPTIONS: LogWriterOptions =
+    LogWriterOptions { segment_bytes: 4096, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 6 }, index)
@@ -40,7 +40,7 @@ fn write(disk: &SimDisk) {
     let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: 12 };
     let (gone, group) = (GroupId(1), GroupId(5));
     let vote = Vote { leader_id: LeaderId { term: 2, node_id: 6 }, committed: true };
-    let check = Checkpoint { replica: 6, vote: Some(vote), purged: Some(id(2, 3)), committed: Some(id(2, 3)) };
+    let check = GroupCheckpoint { replica: 6, vote: Some(vote), purged: Some(id(2, 3)), committed: Some(id(2, 3)) };
     buf.push(FrameHeader::new(FrameKind::Checkpoint, group), |out| put_checkpoint(out, &check));
     buf.push(FrameHeader::new(FrameKind::GroupCreated, gone).with_replica(8), |_| {});
     buf.push(FrameHeader::new(FrameKind::Vote, group).with_vote(3, 6, true), |_| {});

@@ -12,7 +12,7 @@ use crate::raft::machine::MachineAdapter;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::store::LogStore;
 use crate::raft::types::TypeConfig;
-use crate::raft::writer::WriterOptions;
+use crate::raft::writer::LogWriterOptions;
 
 struct Builder {
     disk: SimDisk,
@@ -25,7 +25,7 @@ impl StoreBuilder<TypeConfig, LogStore, MachineAdapter> for Builder {
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         let shared = LogContext::new(clock(), metrics());
         // So small that every test rotates segments and reads entries back from them.
-        let writer = WriterOptions { segment_bytes: 512, log_bytes: u64::MAX, cache_bytes: 100, recycle: true };
+        let writer = LogWriterOptions { segment_bytes: 512, log_bytes: u64::MAX, cache_bytes: 100, recycle: true };
         let log = Log::open(disk.clone(), format!("/{n}/log").into(), writer, shared.clone()).unwrap();
         let group = log.create_group(G, 0).await.unwrap();
         let snapshots = Snapshots::new(disk, shared.clone(), format!("/{n}/snapshots").into(), G);

@@ -249,7 +249,7 @@ async fn snapshot_overrides_a_conflicting_log_tail() {
     use crate::raft::log::Log;
     use crate::raft::snapshot::Snapshots;
     use crate::raft::types::{SnapshotMeta, Vote};
-    use crate::raft::writer::WriterOptions;
+    use crate::raft::writer::LogWriterOptions;
 
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
@@ -260,7 +260,7 @@ async fn snapshot_overrides_a_conflicting_log_tail() {
     host.shutdown().await;
 
     // Another leader's snapshot reached the disk, but the truncation of the log did not.
-    let writer = WriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 512, recycle: true };
+    let writer = LogWriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 512, recycle: true };
     let log =
         Log::open(Arc::new(disk.clone()), "/node1/log".into(), writer, LogContext::new(clock(), metrics())).unwrap();
     log.save_vote(&log.group(G).unwrap(), Vote::new(9, 2)).await.unwrap();

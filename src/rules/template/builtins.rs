@@ -8,9 +8,9 @@ use std::cmp::Ordering;
 
 use super::format::{print, sprint, sprintf, sprintln};
 use super::functions::{FunctionContext, FunctionError, ParamType, TemplateFunction};
-use super::value::Value;
+use super::value::TemplateValue;
 
-type BuiltinResult = Result<Value, FunctionError>;
+type BuiltinResult = Result<TemplateValue, FunctionError>;
 
 fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
     Err(FunctionError::Failed(message.into()))
@@ -22,54 +22,56 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, run });
     match name {
         // Placeholders: `exec` evaluates these itself in order to short-circuit.
-        "and" | "or" => function(&[Any], true, |_, _| Ok(Value::Missing)),
-        "not" => function(&[Any], false, |a, _| Ok(Value::Bool(!a[0].is_true()))),
+        "and" | "or" => function(&[Any], true, |_, _| Ok(TemplateValue::Missing)),
+        "not" => function(&[Any], false, |a, _| Ok(TemplateValue::Bool(!a[0].is_true()))),
         "len" => function(&[Any], false, length),
         "index" => function(&[Any], true, index),
         "slice" => function(&[Any], true, slice),
         "call" => function(&[Any], true, |a, _| fail(format!("non-function of type {}", a[0].type_name()))),
-        "print" => function(&[], true, |a, _| Ok(Value::text(sprint(a)))),
-        "printf" => function(&[Text], true, |a, _| Ok(Value::text(sprintf(super::functions::text(&a[0]), &a[1..])))),
-        "println" => function(&[], true, |a, _| Ok(Value::text(sprintln(a)))),
-        "html" => function(&[], true, |a, _| Ok(Value::text(html(&joined(a))))),
-        "js" => function(&[], true, |a, _| Ok(Value::text(js(&joined(a))))),
-        "urlquery" => function(&[], true, |a, _| Ok(Value::text(query_escape(&joined(a))))),
-        "eq" => function(&[Any], true, |a, _| is_equal(a).map(Value::Bool)),
-        "ne" => function(&[Any, Any], false, |a, _| is_equal(a).map(|equal| Value::Bool(!equal))),
-        "lt" => function(&[Any, Any], false, |a, _| Ok(Value::Bool(compare(a)? == Some(Ordering::Less)))),
-        "le" => function(&[Any, Any], false, |a, _| Ok(Value::Bool(compare(a)?.is_some_and(Ordering::is_le)))),
-        "gt" => function(&[Any, Any], false, |a, _| Ok(Value::Bool(compare(a)? == Some(Ordering::Greater)))),
-        "ge" => function(&[Any, Any], false, |a, _| Ok(Value::Bool(compare(a)?.is_some_and(Ordering::is_ge)))),
+        "print" => function(&[], true, |a, _| Ok(TemplateValue::text(sprint(a)))),
+        "printf" => {
+            function(&[Text], true, |a, _| Ok(TemplateValue::text(sprintf(super::functions::text(&a[0]), &a[1..]))))
+        }
+        "println" => function(&[], true, |a, _| Ok(TemplateValue::text(sprintln(a)))),
+        "html" => function(&[], true, |a, _| Ok(TemplateValue::text(html(&joined(a))))),
+        "js" => function(&[], true, |a, _| Ok(TemplateValue::text(js(&joined(a))))),
+        "urlquery" => function(&[], true, |a, _| Ok(TemplateValue::text(query_escape(&joined(a))))),
+        "eq" => function(&[Any], true, |a, _| is_equal(a).map(TemplateValue::Bool)),
+        "ne" => function(&[Any, Any], false, |a, _| is_equal(a).map(|equal| TemplateValue::Bool(!equal))),
+        "lt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Less)))),
+        "le" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_some_and(Ordering::is_le)))),
+        "gt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Greater)))),
+        "ge" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_some_and(Ordering::is_ge)))),
         _ => None,
     }
 }
 
-fn joined(arguments: &[Value]) -> String {
+fn joined(arguments: &[TemplateValue]) -> String {
     match arguments {
-        [Value::Text(text)] => text.to_string(),
+        [TemplateValue::Text(text)] => text.to_string(),
         _ => sprint(arguments),
     }
 }
 
-fn length(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
+fn length(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
     let length = match &arguments[0] {
-        Value::Text(text) => text.len(),
-        Value::Strings(map) => map.len(),
-        Value::Arguments(map) => map.len(),
-        Value::List(list) => list.len(),
-        Value::Samples(list) => list.len(),
-        Value::Missing | Value::Nil => return fail("len of nil pointer"),
+        TemplateValue::Text(text) => text.len(),
+        TemplateValue::Strings(map) => map.len(),
+        TemplateValue::Arguments(map) => map.len(),
+        TemplateValue::List(list) => list.len(),
+        TemplateValue::Samples(list) => list.len(),
+        TemplateValue::Missing | TemplateValue::Nil => return fail("len of nil pointer"),
         other => return fail(format!("len of type {}", other.type_name())),
     };
-    Ok(Value::Int(length as i64))
+    Ok(TemplateValue::Int(length as i64))
 }
 
 /// Converts a value to an index below `length`.
-fn position(at: &Value, length: usize) -> Result<usize, FunctionError> {
+fn position(at: &TemplateValue, length: usize) -> Result<usize, FunctionError> {
     let at = match at {
-        Value::Int(n) => *n,
-        Value::Uint(n) => i64::try_from(*n).unwrap_or(i64::MAX),
-        Value::Nil | Value::Missing => return fail("cannot index slice/array with nil"),
+        TemplateValue::Int(n) => *n,
+        TemplateValue::Uint(n) => i64::try_from(*n).unwrap_or(i64::MAX),
+        TemplateValue::Nil | TemplateValue::Missing => return fail("cannot index slice/array with nil"),
         other => return fail(format!("cannot index slice/array with type {}", other.type_name())),
     };
     match usize::try_from(at) {
@@ -78,33 +80,33 @@ fn position(at: &Value, length: usize) -> Result<usize, FunctionError> {
     }
 }
 
-fn index(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
+fn index(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
     let mut item = arguments[0].clone();
     for key in &arguments[1..] {
         let name = || match key {
-            Value::Text(name) => Ok(name.to_string()),
-            Value::Nil | Value::Missing => fail("value is nil; should be string"),
+            TemplateValue::Text(name) => Ok(name.to_string()),
+            TemplateValue::Nil | TemplateValue::Missing => fail("value is nil; should be string"),
             other => fail(format!("value has type {}; should be string", other.type_name())),
         };
         item = match &item {
-            Value::Missing | Value::Nil => return fail("index of untyped nil"),
-            Value::Strings(map) => Value::text(map.get(&name()?).map_or("", String::as_str)),
-            Value::Arguments(map) => map.get(&name()?).cloned().unwrap_or(Value::Missing),
-            Value::List(list) => list[position(key, list.len())?].clone(),
-            Value::Samples(list) => Value::Sample(list[position(key, list.len())?].clone()),
-            Value::Text(text) => Value::Uint(u64::from(text.as_bytes()[position(key, text.len())?])),
+            TemplateValue::Missing | TemplateValue::Nil => return fail("index of untyped nil"),
+            TemplateValue::Strings(map) => TemplateValue::text(map.get(&name()?).map_or("", String::as_str)),
+            TemplateValue::Arguments(map) => map.get(&name()?).cloned().unwrap_or(TemplateValue::Missing),
+            TemplateValue::List(list) => list[position(key, list.len())?].clone(),
+            TemplateValue::Samples(list) => TemplateValue::Sample(list[position(key, list.len())?].clone()),
+            TemplateValue::Text(text) => TemplateValue::Uint(u64::from(text.as_bytes()[position(key, text.len())?])),
             other => return fail(format!("can't index item of type {}", other.type_name())),
         };
     }
     Ok(item)
 }
 
-fn slice(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
+fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult {
     let length = match &arguments[0] {
-        Value::Text(text) => text.len(),
-        Value::List(list) => list.len(),
-        Value::Samples(list) => list.len(),
-        Value::Missing | Value::Nil => return fail("slice of untyped nil"),
+        TemplateValue::Text(text) => text.len(),
+        TemplateValue::List(list) => list.len(),
+        TemplateValue::Samples(list) => list.len(),
+        TemplateValue::Missing | TemplateValue::Nil => return fail("slice of untyped nil"),
         other => return fail(format!("can't slice item of type {}", other.type_name())),
     };
     let mut bounds = [0, length];
@@ -119,30 +121,37 @@ fn slice(arguments: &[Value], _: &FunctionContext<'_>) -> BuiltinResult {
         return fail(format!("invalid slice index: {from} > {to}"));
     }
     Ok(match &arguments[0] {
-        Value::Text(text) => Value::text(String::from_utf8_lossy(&text.as_bytes()[from..to]).into_owned()),
-        Value::List(list) => Value::List(list[from..to].to_vec().into()),
-        Value::Samples(list) => Value::Samples(list[from..to].to_vec().into()),
-        _ => Value::Missing,
+        TemplateValue::Text(text) => {
+            TemplateValue::text(String::from_utf8_lossy(&text.as_bytes()[from..to]).into_owned())
+        }
+        TemplateValue::List(list) => TemplateValue::List(list[from..to].to_vec().into()),
+        TemplateValue::Samples(list) => TemplateValue::Samples(list[from..to].to_vec().into()),
+        _ => TemplateValue::Missing,
     })
 }
 
-fn incompatible<T>(a: &Value, b: &Value) -> Result<T, FunctionError> {
+fn incompatible<T>(a: &TemplateValue, b: &TemplateValue) -> Result<T, FunctionError> {
     fail(format!("incompatible types for comparison: {} and {}", a.type_name(), b.type_name()))
 }
 
-fn is_equal(arguments: &[Value]) -> Result<bool, FunctionError> {
+fn is_equal(arguments: &[TemplateValue]) -> Result<bool, FunctionError> {
     let Some((first, others)) = arguments.split_first().filter(|(_, others)| !others.is_empty()) else {
         return fail("missing argument for comparison");
     };
     for other in others {
         let equal = match (first, other) {
-            (Value::Bool(a), Value::Bool(b)) => a == b,
-            (Value::Text(a), Value::Text(b)) => a == b,
-            (Value::Float(a), Value::Float(b)) => a == b,
-            (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => as_integer(first) == as_integer(other),
-            (Value::Missing | Value::Nil, Value::Missing | Value::Nil) => true,
-            (Value::Missing | Value::Nil, _) | (_, Value::Missing | Value::Nil) => false,
-            (Value::Time(a), Value::Time(b)) | (Value::Duration(a), Value::Duration(b)) => a == b,
+            (TemplateValue::Bool(a), TemplateValue::Bool(b)) => a == b,
+            (TemplateValue::Text(a), TemplateValue::Text(b)) => a == b,
+            (TemplateValue::Float(a), TemplateValue::Float(b)) => a == b,
+            (TemplateValue::Int(_) | TemplateValue::Uint(_), TemplateValue::Int(_) | TemplateValue::Uint(_)) => {
+                as_integer(first) == as_integer(other)
+            }
+            (TemplateValue::Missing | TemplateValue::Nil, TemplateValue::Missing | TemplateValue::Nil) => true,
+            (TemplateValue::Missing | TemplateValue::Nil, _) | (_, TemplateValue::Missing | TemplateValue::Nil) => {
+                false
+            }
+            (TemplateValue::Time(a), TemplateValue::Time(b))
+            | (TemplateValue::Duration(a), TemplateValue::Duration(b)) => a == b,
             (a, b) if a.type_name() != b.type_name() => return incompatible(a, b),
             (a, _) => {
                 let mut shown = String::new();
@@ -157,21 +166,23 @@ fn is_equal(arguments: &[Value]) -> Result<bool, FunctionError> {
     Ok(false)
 }
 
-fn as_integer(value: &Value) -> i128 {
+fn as_integer(value: &TemplateValue) -> i128 {
     match value {
-        Value::Int(n) => i128::from(*n),
-        Value::Uint(n) => i128::from(*n),
+        TemplateValue::Int(n) => i128::from(*n),
+        TemplateValue::Uint(n) => i128::from(*n),
         _ => 0,
     }
 }
 
-fn compare(arguments: &[Value]) -> Result<Option<Ordering>, FunctionError> {
+fn compare(arguments: &[TemplateValue]) -> Result<Option<Ordering>, FunctionError> {
     let (a, b) = (&arguments[0], &arguments[1]);
     match (a, b) {
-        (Value::Text(a), Value::Text(b)) => Ok(Some(a.cmp(b))),
-        (Value::Float(a), Value::Float(b)) => Ok(a.partial_cmp(b)),
-        (Value::Int(_) | Value::Uint(_), Value::Int(_) | Value::Uint(_)) => Ok(Some(as_integer(a).cmp(&as_integer(b)))),
-        (Value::Duration(a), Value::Duration(b)) => Ok(Some(a.cmp(b))),
+        (TemplateValue::Text(a), TemplateValue::Text(b)) => Ok(Some(a.cmp(b))),
+        (TemplateValue::Float(a), TemplateValue::Float(b)) => Ok(a.partial_cmp(b)),
+        (TemplateValue::Int(_) | TemplateValue::Uint(_), TemplateValue::Int(_) | TemplateValue::Uint(_)) => {
+            Ok(Some(as_integer(a).cmp(&as_integer(b))))
+        }
+        (TemplateValue::Duration(a), TemplateValue::Duration(b)) => Ok(Some(a.cmp(b))),
         _ if a.type_name() != b.type_name() => incompatible(a, b),
         _ => fail("invalid type for comparison"),
     }

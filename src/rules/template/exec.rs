@@ -11,8 +11,11 @@ use std::sync::Arc;
 use super::format::{print, print_result};
 use super::functions::{self, FunctionContext, ParamType};
 use super::time::call_method;
-use super::tree::{Branch, Command, Expr, Node, ParsedTemplate, Pipeline, TemplateCallDisplay, TemplateExprKind};
-use super::value::{MAX_TEXT_BYTES, Value};
+use super::tree::{
+    Branch, ParsedTemplate, TemplateCallDisplay, TemplateCommand, TemplateExpr, TemplateExprKind, TemplateNode,
+    TemplatePipeline,
+};
+use super::value::{MAX_TEXT_BYTES, TemplateValue};
 use crate::model::labels::Quoted;
 
 /// Maximum nesting of node lists, including called templates. Each level uses stack space.
@@ -40,11 +43,11 @@ type ExecResult<T> = Result<T, ExecInterrupt>;
 /// The node that an error message points at.
 #[derive(Clone, Copy)]
 enum ErrorSite<'a> {
-    Expr(&'a Expr),
-    Command(&'a Command),
-    Pipeline(&'a Pipeline),
-    Print(&'a Pipeline),
-    Call(usize, &'a str, Option<&'a Pipeline>),
+    Expr(&'a TemplateExpr),
+    Command(&'a TemplateCommand),
+    Pipeline(&'a TemplatePipeline),
+    Print(&'a TemplatePipeline),
+    Call(usize, &'a str, Option<&'a TemplatePipeline>),
 }
 
 struct TemplateExecutor<'a> {
@@ -55,7 +58,7 @@ struct TemplateExecutor<'a> {
     /// The name of the template being executed.
     template: &'a str,
     site: Option<ErrorSite<'a>>,
-    variables: Vec<(&'a str, Value)>,
+    variables: Vec<(&'a str, TemplateValue)>,
     out: String,
     depth: usize,
     steps: usize,
@@ -67,7 +70,7 @@ pub(super) fn execute(
     name: &str,
     text: &str,
     trees: &ParsedTemplate,
-    data: Value,
+    data: TemplateValue,
     context: &FunctionContext<'_>,
 ) -> ExecResult<String> {
     let mut state = TemplateExecutor {
@@ -116,7 +119,7 @@ impl<'a> TemplateExecutor<'a> {
         Ok(())
     }
 
-    fn walk(&mut self, nodes: &'a [Node], dot: &Value) -> ExecResult<()> {
+    fn walk(&mut self, nodes: &'a [TemplateNode], dot: &TemplateValue) -> ExecResult<()> {
         if self.depth == MAX_DEPTH {
             return self.fail(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
@@ -126,33 +129,33 @@ impl<'a> TemplateExecutor<'a> {
         result
     }
 
-    fn walk_nodes(&mut self, nodes: &'a [Node], dot: &Value) -> ExecResult<()> {
+    fn walk_nodes(&mut self, nodes: &'a [TemplateNode], dot: &TemplateValue) -> ExecResult<()> {
         for node in nodes {
             self.steps += 1;
             if self.steps > MAX_STEPS || self.out.len() > MAX_OUTPUT_BYTES {
                 return self.fail(format!("more than {MAX_STEPS} steps or {MAX_OUTPUT_BYTES} bytes"));
             }
             match node {
-                Node::Text(text) => self.out.push_str(text),
-                Node::Print(pipeline) => {
+                TemplateNode::Text(text) => self.out.push_str(text),
+                TemplateNode::Print(pipeline) => {
                     let value = self.pipeline(dot, pipeline)?;
                     if pipeline.variables.is_empty() {
                         self.site = Some(ErrorSite::Print(pipeline));
                         print_result(&mut self.out, &value);
                     }
                 }
-                Node::If(branch) => self.branch(branch, dot, false)?,
-                Node::With(branch) => self.branch(branch, dot, true)?,
-                Node::Range(branch) => self.range(branch, dot)?,
-                Node::Template(at, name, data) => self.call_template((*at, name, data.as_ref()), dot)?,
-                Node::Break => return Err(ExecInterrupt::Break),
-                Node::Continue => return Err(ExecInterrupt::Continue),
+                TemplateNode::If(branch) => self.branch(branch, dot, false)?,
+                TemplateNode::With(branch) => self.branch(branch, dot, true)?,
+                TemplateNode::Range(branch) => self.range(branch, dot)?,
+                TemplateNode::Template(at, name, data) => self.call_template((*at, name, data.as_ref()), dot)?,
+                TemplateNode::Break => return Err(ExecInterrupt::Break),
+                TemplateNode::Continue => return Err(ExecInterrupt::Continue),
             }
         }
         Ok(())
     }
 
-    fn branch(&mut self, branch: &'a Branch, dot: &Value, with: bool) -> ExecResult<()> {
+    fn branch(&mut self, branch: &'a Branch, dot: &TemplateValue, with: bool) -> ExecResult<()> {
         let mark = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         match value.is_true() {
@@ -163,7 +166,7 @@ impl<'a> TemplateExecutor<'a> {
         Ok(())
     }
 
-    fn range(&mut self, branch: &'a Branch, dot: &Value) -> ExecResult<()> {
+    fn range(&mut self, branch: &'a Branch, dot: &TemplateValue) -> ExecResult<()> {
         let mark = self.variables.len();
         let over = self.pipeline(dot, &branch.pipeline)?;
         let Some(items) = items(&over) else {
@@ -197,8 +200,8 @@ impl<'a> TemplateExecutor<'a> {
 
     fn call_template(
         &mut self,
-        (at, name, data): (usize, &'a str, Option<&'a Pipeline>),
-        dot: &Value,
+        (at, name, data): (usize, &'a str, Option<&'a TemplatePipeline>),
+        dot: &TemplateValue,
     ) -> ExecResult<()> {
         self.site = Some(ErrorSite::Call(at, name, data));
         let trees: &'a ParsedTemplate = self.trees;
@@ -207,7 +210,7 @@ impl<'a> TemplateExecutor<'a> {
         };
         let dot = match data {
             Some(data) => self.pipeline(dot, data)?,
-            None => Value::Missing,
+            None => TemplateValue::Missing,
         };
         let variables = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
         let template = std::mem::replace(&mut self.template, name);
@@ -216,19 +219,19 @@ impl<'a> TemplateExecutor<'a> {
         Ok(())
     }
 
-    fn set(&mut self, name: &str, value: Value) {
+    fn set(&mut self, name: &str, value: TemplateValue) {
         if let Some((_, known)) = self.variables.iter_mut().rev().find(|(known, _)| *known == name) {
             *known = value;
         }
     }
 
-    fn pipeline(&mut self, dot: &Value, pipeline: &'a Pipeline) -> ExecResult<Value> {
+    fn pipeline(&mut self, dot: &TemplateValue, pipeline: &'a TemplatePipeline) -> ExecResult<TemplateValue> {
         self.site = Some(ErrorSite::Pipeline(pipeline));
         let mut value = None;
         for command in &pipeline.commands {
             value = Some(self.command(dot, command, value)?);
         }
-        let value = value.unwrap_or(Value::Missing);
+        let value = value.unwrap_or(TemplateValue::Missing);
         for name in &pipeline.variables {
             match pipeline.assigns {
                 true => self.set(name, value.clone()),
@@ -238,8 +241,13 @@ impl<'a> TemplateExecutor<'a> {
         Ok(value)
     }
 
-    fn command(&mut self, dot: &Value, command: &'a Command, last: Option<Value>) -> ExecResult<Value> {
-        let Some((first, arguments)) = command.operands.split_first() else { return Ok(Value::Missing) };
+    fn command(
+        &mut self,
+        dot: &TemplateValue,
+        command: &'a TemplateCommand,
+        last: Option<TemplateValue>,
+    ) -> ExecResult<TemplateValue> {
+        let Some((first, arguments)) = command.operands.split_first() else { return Ok(TemplateValue::Missing) };
         match &first.kind {
             TemplateExprKind::Function(name) => {
                 self.site = Some(ErrorSite::Expr(first));
@@ -263,20 +271,20 @@ impl<'a> TemplateExecutor<'a> {
         }
     }
 
-    fn not_a_function(&self, first: &Expr, arguments: &[Expr], has_last: bool) -> ExecResult<()> {
+    fn not_a_function(&self, first: &TemplateExpr, arguments: &[TemplateExpr], has_last: bool) -> ExecResult<()> {
         if arguments.is_empty() && !has_last {
             return Ok(());
         }
         self.fail(format!("can't give argument to non-function {first}"))
     }
 
-    fn constant(&self, dot: &Value, expr: &Expr) -> ExecResult<Value> {
+    fn constant(&self, dot: &TemplateValue, expr: &TemplateExpr) -> ExecResult<TemplateValue> {
         Ok(match &expr.kind {
             TemplateExprKind::Dot => dot.clone(),
-            TemplateExprKind::Bool(b) => Value::Bool(*b),
-            TemplateExprKind::Int(n, _) => Value::Int(*n),
-            TemplateExprKind::Float(v, _) => Value::Float(*v),
-            TemplateExprKind::Text(text, _) => Value::text(&**text),
+            TemplateExprKind::Bool(b) => TemplateValue::Bool(*b),
+            TemplateExprKind::Int(n, _) => TemplateValue::Int(*n),
+            TemplateExprKind::Float(v, _) => TemplateValue::Float(*v),
+            TemplateExprKind::Text(text, _) => TemplateValue::text(&**text),
             _ => return self.fail(format!("can't evaluate command {}", Quoted(&expr.to_string()))),
         })
     }
@@ -284,17 +292,17 @@ impl<'a> TemplateExecutor<'a> {
     /// Evaluates a field, variable or field chain. The last name may be a method with arguments.
     fn field_chain(
         &mut self,
-        dot: &Value,
-        expr: &'a Expr,
-        arguments: &'a [Expr],
-        last: Option<Value>,
-    ) -> ExecResult<Value> {
+        dot: &TemplateValue,
+        expr: &'a TemplateExpr,
+        arguments: &'a [TemplateExpr],
+        last: Option<TemplateValue>,
+    ) -> ExecResult<TemplateValue> {
         self.site = Some(ErrorSite::Expr(expr));
-        let (mut value, names): (Value, &'a [Box<str>]) = match &expr.kind {
+        let (mut value, names): (TemplateValue, &'a [Box<str>]) = match &expr.kind {
             TemplateExprKind::Field(names) => (dot.clone(), names),
             TemplateExprKind::Variable(name, names) => {
                 let known = self.variables.iter().rev().find(|(known, _)| *known == &**name);
-                let value = known.map_or(Value::Missing, |(_, value)| value.clone());
+                let value = known.map_or(TemplateValue::Missing, |(_, value)| value.clone());
                 if names.is_empty() {
                     self.not_a_function(expr, arguments, last.is_some())?;
                     return Ok(value);
@@ -309,7 +317,7 @@ impl<'a> TemplateExecutor<'a> {
             value = self.field(&value, name, false)?;
         }
         let has_arguments = !arguments.is_empty() || last.is_some();
-        if let Value::Time(_) | Value::Duration(_) = value {
+        if let TemplateValue::Time(_) | TemplateValue::Duration(_) = value {
             let mut values = Vec::new();
             for argument in arguments {
                 values.push(self.argument(dot, argument, ParamType::Any)?);
@@ -324,21 +332,21 @@ impl<'a> TemplateExecutor<'a> {
         self.field(&value, method, has_arguments)
     }
 
-    fn field(&self, of: &Value, name: &str, has_arguments: bool) -> ExecResult<Value> {
-        let is_map = matches!(of, Value::Strings(_) | Value::Arguments(_));
+    fn field(&self, of: &TemplateValue, name: &str, has_arguments: bool) -> ExecResult<TemplateValue> {
+        let is_map = matches!(of, TemplateValue::Strings(_) | TemplateValue::Arguments(_));
         let found = match of {
-            Value::Missing | Value::Nil => return Ok(Value::Missing),
-            Value::Strings(map) => Some(Value::text(map.get(name).map_or("", String::as_str))),
-            Value::Arguments(map) => Some(map.get(name).cloned().unwrap_or(Value::Missing)),
-            Value::Sample(sample) => match name {
-                "Labels" => Some(Value::Strings(Arc::clone(&sample.labels))),
+            TemplateValue::Missing | TemplateValue::Nil => return Ok(TemplateValue::Missing),
+            TemplateValue::Strings(map) => Some(TemplateValue::text(map.get(name).map_or("", String::as_str))),
+            TemplateValue::Arguments(map) => Some(map.get(name).cloned().unwrap_or(TemplateValue::Missing)),
+            TemplateValue::Sample(sample) => match name {
+                "Labels" => Some(TemplateValue::Strings(Arc::clone(&sample.labels))),
                 "Value" => Some(sample.value.clone()),
                 _ => None,
             },
-            Value::Data(data) => match name {
-                "Labels" => Some(Value::Strings(Arc::clone(&data.labels))),
-                "ExternalLabels" => Some(Value::Strings(Arc::clone(&data.external_labels))),
-                "ExternalURL" => Some(Value::Text(Arc::clone(&data.external_url))),
+            TemplateValue::Data(data) => match name {
+                "Labels" => Some(TemplateValue::Strings(Arc::clone(&data.labels))),
+                "ExternalLabels" => Some(TemplateValue::Strings(Arc::clone(&data.external_labels))),
+                "ExternalURL" => Some(TemplateValue::Text(Arc::clone(&data.external_url))),
                 "Value" => Some(data.value.clone()),
                 _ => None,
             },
@@ -353,11 +361,11 @@ impl<'a> TemplateExecutor<'a> {
     }
 
     /// Evaluates an argument for a parameter of this kind.
-    fn argument(&mut self, dot: &Value, expr: &'a Expr, kind: ParamType) -> ExecResult<Value> {
+    fn argument(&mut self, dot: &TemplateValue, expr: &'a TemplateExpr, kind: ParamType) -> ExecResult<TemplateValue> {
         self.site = Some(ErrorSite::Expr(expr));
         let value = match &expr.kind {
             TemplateExprKind::Dot => dot.clone(),
-            TemplateExprKind::Nil if kind == ParamType::Any => return Ok(Value::Nil),
+            TemplateExprKind::Nil if kind == ParamType::Any => return Ok(TemplateValue::Nil),
             TemplateExprKind::Nil => return self.fail(format!("cannot assign nil to {}", kind.type_name())),
             TemplateExprKind::Field(_) | TemplateExprKind::Variable(..) | TemplateExprKind::Chain(..) => {
                 self.field_chain(dot, expr, &[], None)?
@@ -375,12 +383,16 @@ impl<'a> TemplateExecutor<'a> {
     }
 
     /// Checks a value against the parameter's type.
-    fn check_type(&self, value: Value, kind: ParamType) -> ExecResult<Value> {
+    fn check_type(&self, value: TemplateValue, kind: ParamType) -> ExecResult<TemplateValue> {
         match (&value, kind) {
-            (Value::Missing, ParamType::Any) => Ok(Value::Nil),
-            (_, ParamType::Any) | (Value::Text(_), ParamType::Text) => Ok(value),
-            (Value::Samples(_), ParamType::Samples) | (Value::Sample(_), ParamType::Sample) => Ok(value),
-            (Value::Missing | Value::Nil, _) => self.fail(format!("invalid value; expected {}", kind.type_name())),
+            (TemplateValue::Missing, ParamType::Any) => Ok(TemplateValue::Nil),
+            (_, ParamType::Any) | (TemplateValue::Text(_), ParamType::Text) => Ok(value),
+            (TemplateValue::Samples(_), ParamType::Samples) | (TemplateValue::Sample(_), ParamType::Sample) => {
+                Ok(value)
+            }
+            (TemplateValue::Missing | TemplateValue::Nil, _) => {
+                self.fail(format!("invalid value; expected {}", kind.type_name()))
+            }
             _ => {
                 let (want, have) = (kind.type_name(), value.type_name());
                 self.fail(format!("wrong type for value; expected {want}; got {have}"))
@@ -390,11 +402,11 @@ impl<'a> TemplateExecutor<'a> {
 
     fn call(
         &mut self,
-        dot: &Value,
+        dot: &TemplateValue,
         (name, call_site): (&'a str, ErrorSite<'a>),
-        arguments: &'a [Expr],
-        last: Option<Value>,
-    ) -> ExecResult<Value> {
+        arguments: &'a [TemplateExpr],
+        last: Option<TemplateValue>,
+    ) -> ExecResult<TemplateValue> {
         let Some(function) = functions::named(name) else {
             return self.fail(format!("{} is not a defined function", Quoted(name)));
         };
@@ -411,7 +423,7 @@ impl<'a> TemplateExecutor<'a> {
         }
         // `and` and `or` short-circuit.
         if let "and" | "or" = name {
-            let mut value = Value::Missing;
+            let mut value = TemplateValue::Missing;
             for argument in arguments {
                 value = self.argument(dot, argument, ParamType::Any)?;
                 if value.is_true() == (name == "or") {
@@ -433,8 +445,10 @@ impl<'a> TemplateExecutor<'a> {
             values.iter().try_for_each(|value| self.charge(value.size(0).unwrap_or(usize::MAX)))?;
         }
         match (function.run)(&values, self.context) {
-            Ok(Value::Text(text)) if text.len() > MAX_TEXT_BYTES => self.fail(format!("result of {name} is too large")),
-            Ok(Value::Text(text)) => self.charge(text.len()).map(|()| Value::Text(text)),
+            Ok(TemplateValue::Text(text)) if text.len() > MAX_TEXT_BYTES => {
+                self.fail(format!("result of {name} is too large"))
+            }
+            Ok(TemplateValue::Text(text)) => self.charge(text.len()).map(|()| TemplateValue::Text(text)),
             Ok(value) => Ok(value),
             Err(functions::FunctionError::NeedsQuery(query)) => Err(ExecInterrupt::NeedsQuery(query)),
             Err(functions::FunctionError::Failed(reason)) => {
@@ -446,16 +460,24 @@ impl<'a> TemplateExecutor<'a> {
 }
 
 /// The keys and values that `range` iterates over, or `None` if the value is not iterable.
-fn items(of: &Value) -> Option<Vec<(Value, Value)>> {
-    let numbered = |values: Vec<Value>| (0..).map(Value::Int).zip(values).collect();
-    let keyed = |map: &BTreeMap<String, Value>| map.iter().map(|(k, v)| (Value::text(&**k), v.clone())).collect();
+fn items(of: &TemplateValue) -> Option<Vec<(TemplateValue, TemplateValue)>> {
+    let numbered = |values: Vec<TemplateValue>| (0..).map(TemplateValue::Int).zip(values).collect();
+    let keyed = |map: &BTreeMap<String, TemplateValue>| {
+        map.iter().map(|(k, v)| (TemplateValue::text(&**k), v.clone())).collect()
+    };
     Some(match of {
-        Value::Missing | Value::Nil => Vec::new(),
-        Value::List(list) => numbered(list.to_vec()),
-        Value::Samples(samples) => numbered(samples.iter().map(|sample| Value::Sample(Arc::clone(sample))).collect()),
-        Value::Strings(map) => map.iter().map(|(k, v)| (Value::text(&**k), Value::text(&**v))).collect(),
-        Value::Arguments(map) => keyed(map),
-        Value::Int(n) if *n <= MAX_RANGE_COUNT => (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect(),
+        TemplateValue::Missing | TemplateValue::Nil => Vec::new(),
+        TemplateValue::List(list) => numbered(list.to_vec()),
+        TemplateValue::Samples(samples) => {
+            numbered(samples.iter().map(|sample| TemplateValue::Sample(Arc::clone(sample))).collect())
+        }
+        TemplateValue::Strings(map) => {
+            map.iter().map(|(k, v)| (TemplateValue::text(&**k), TemplateValue::text(&**v))).collect()
+        }
+        TemplateValue::Arguments(map) => keyed(map),
+        TemplateValue::Int(n) if *n <= MAX_RANGE_COUNT => {
+            (0..*n).map(|i| (TemplateValue::Int(i), TemplateValue::Int(i))).collect()
+        }
         _ => return None,
     })
 }

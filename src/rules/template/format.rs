@@ -5,7 +5,7 @@
 //! *Not here:* shortest float formatting (`model::number`), times (`time`).
 
 use super::time::{show_duration, show_time};
-use super::value::{MAX_TEXT_BYTES, Value};
+use super::value::{MAX_TEXT_BYTES, TemplateValue};
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision};
 
@@ -13,50 +13,54 @@ use crate::model::number::{format_g, format_g_precision};
 const MAX_WIDTH: usize = 10_000;
 
 /// Appends the result of an action. Go dereferences pointers there, so a sample has no leading `&`.
-pub(super) fn print_result(out: &mut String, value: &Value) {
+pub(super) fn print_result(out: &mut String, value: &TemplateValue) {
     let start = out.len();
     print(out, value);
-    if let Value::Sample(_) = value {
+    if let TemplateValue::Sample(_) = value {
         out.remove(start);
     }
 }
 
 /// Appends a value as `%v` writes it.
-pub(super) fn print(out: &mut String, value: &Value) {
+pub(super) fn print(out: &mut String, value: &TemplateValue) {
     match value {
-        Value::Missing => out.push_str("<no value>"),
-        Value::Nil => out.push_str("<nil>"),
-        Value::Text(text) | Value::Histogram(text) => out.push_str(text),
-        Value::Float(v) => out.push_str(&format_g(*v)),
-        Value::Time(ns) => out.push_str(&show_time(*ns)),
-        Value::Duration(ns) => out.push_str(&show_duration(*ns)),
-        Value::Strings(map) => {
-            let entries = map.iter().map(|(name, value)| (name, Value::text(&**value)));
+        TemplateValue::Missing => out.push_str("<no value>"),
+        TemplateValue::Nil => out.push_str("<nil>"),
+        TemplateValue::Text(text) | TemplateValue::Histogram(text) => out.push_str(text),
+        TemplateValue::Float(v) => out.push_str(&format_g(*v)),
+        TemplateValue::Time(ns) => out.push_str(&show_time(*ns)),
+        TemplateValue::Duration(ns) => out.push_str(&show_duration(*ns)),
+        TemplateValue::Strings(map) => {
+            let entries = map.iter().map(|(name, value)| (name, TemplateValue::text(&**value)));
             list(out, ("map[", "]"), entries.map(|(name, value)| (Some(name.as_str()), value)));
         }
-        Value::Arguments(map) => {
+        TemplateValue::Arguments(map) => {
             list(out, ("map[", "]"), map.iter().map(|(name, value)| (Some(name.as_str()), value.clone())));
         }
-        Value::List(values) => list(out, ("[", "]"), values.iter().map(|value| (None, value.clone()))),
-        Value::Samples(samples) => {
-            list(out, ("[", "]"), samples.iter().map(|sample| (None, Value::Sample(sample.clone()))));
+        TemplateValue::List(values) => list(out, ("[", "]"), values.iter().map(|value| (None, value.clone()))),
+        TemplateValue::Samples(samples) => {
+            list(out, ("[", "]"), samples.iter().map(|sample| (None, TemplateValue::Sample(sample.clone()))));
         }
-        Value::Sample(sample) => {
-            let fields = [Value::Strings(sample.labels.clone()), sample.value.clone()];
+        TemplateValue::Sample(sample) => {
+            let fields = [TemplateValue::Strings(sample.labels.clone()), sample.value.clone()];
             list(out, ("&{", "}"), fields.into_iter().map(|value| (None, value)));
         }
-        Value::Data(data) => {
-            let labels = [&data.labels, &data.external_labels].map(|labels| Value::Strings(labels.clone()));
-            let fields = labels.into_iter().chain([Value::Text(data.external_url.clone()), data.value.clone()]);
+        TemplateValue::Data(data) => {
+            let labels = [&data.labels, &data.external_labels].map(|labels| TemplateValue::Strings(labels.clone()));
+            let fields = labels.into_iter().chain([TemplateValue::Text(data.external_url.clone()), data.value.clone()]);
             list(out, ("{", "}"), fields.map(|value| (None, value)));
         }
-        Value::Bool(b) => out.push_str(&b.to_string()),
-        Value::Int(n) => out.push_str(&n.to_string()),
-        Value::Uint(n) => out.push_str(&n.to_string()),
+        TemplateValue::Bool(b) => out.push_str(&b.to_string()),
+        TemplateValue::Int(n) => out.push_str(&n.to_string()),
+        TemplateValue::Uint(n) => out.push_str(&n.to_string()),
     }
 }
 
-fn list<'a>(out: &mut String, (open, close): (&str, &str), values: impl Iterator<Item = (Option<&'a str>, Value)>) {
+fn list<'a>(
+    out: &mut String,
+    (open, close): (&str, &str),
+    values: impl Iterator<Item = (Option<&'a str>, TemplateValue)>,
+) {
     out.push_str(open);
     for (i, (name, value)) in values.enumerate() {
         if i > 0 {
@@ -72,11 +76,11 @@ fn list<'a>(out: &mut String, (open, close): (&str, &str), values: impl Iterator
 }
 
 /// Go's `Sprint`: adds a space between two values if neither is a string.
-pub(super) fn sprint(values: &[Value]) -> String {
+pub(super) fn sprint(values: &[TemplateValue]) -> String {
     let mut out = String::new();
     let mut after_text = true;
     for value in values {
-        let is_text = matches!(value, Value::Text(_));
+        let is_text = matches!(value, TemplateValue::Text(_));
         if !is_text && !after_text {
             out.push(' ');
         }
@@ -87,7 +91,7 @@ pub(super) fn sprint(values: &[Value]) -> String {
 }
 
 /// Go's `Sprintln`: separates values with spaces and appends a newline.
-pub(super) fn sprintln(values: &[Value]) -> String {
+pub(super) fn sprintln(values: &[TemplateValue]) -> String {
     let mut out = String::new();
     for (i, value) in values.iter().enumerate() {
         if i > 0 {
@@ -112,7 +116,7 @@ struct FormatFlags {
 }
 
 /// Go's `Sprintf`. Stops formatting beyond [`MAX_TEXT_BYTES`]; the executor rejects such a result.
-pub(super) fn sprintf(format: &str, values: &[Value]) -> String {
+pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
     let (mut out, mut next, mut reordered) = (String::new(), 0, false);
     let mut rest = format;
     while let Some(percent) = rest.find('%').filter(|_| out.len() <= MAX_TEXT_BYTES) {
@@ -136,7 +140,7 @@ pub(super) fn sprintf(format: &str, values: &[Value]) -> String {
                     *rest = after;
                     *next += 1;
                     match values.get(*next - 1) {
-                        Some(Value::Int(n)) => usize::try_from(*n).ok().map(|n| n.min(MAX_WIDTH)),
+                        Some(TemplateValue::Int(n)) => usize::try_from(*n).ok().map(|n| n.min(MAX_WIDTH)),
                         _ => None,
                     }
                 }
@@ -167,7 +171,7 @@ pub(super) fn sprintf(format: &str, values: &[Value]) -> String {
     out.push_str(rest);
     if !reordered && next < values.len() {
         let extra = values[next..].iter().map(|value| match value {
-            Value::Nil | Value::Missing => "<nil>".to_owned(),
+            TemplateValue::Nil | TemplateValue::Missing => "<nil>".to_owned(),
             value => format!("{}={}", value.type_name(), sprint(std::slice::from_ref(value))),
         });
         out.push_str(&format!("%!(EXTRA {})", extra.collect::<Vec<_>>().join(", ")));
@@ -191,21 +195,23 @@ fn digits(rest: &mut &str) -> Option<usize> {
 }
 
 /// Appends one value.
-fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Value) {
+fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &TemplateValue) {
     let text = match (verb, value) {
         ('T', value) => Some(value.type_name().to_owned()),
-        (_, Value::Nil | Value::Missing) if verb == 'v' => Some("<nil>".into()),
-        (_, Value::Float(v)) => return float(out, flags, verb, *v),
-        (_, Value::Int(n)) => return integer(out, flags, verb, i128::from(*n), value),
-        (_, Value::Uint(n)) => return integer(out, flags, verb, i128::from(*n), value),
-        ('t', Value::Bool(b)) => Some(b.to_string()),
-        ('q', Value::Text(text)) => Some(Quoted(text).to_string()),
-        ('x', Value::Text(text)) => Some(text.bytes().map(|b| format!("{b:02x}")).collect()),
-        ('X', Value::Text(text)) => Some(text.bytes().map(|b| format!("{b:02X}")).collect()),
-        ('v', _) | ('s', Value::Text(_) | Value::Histogram(_) | Value::Time(_) | Value::Duration(_)) => {
-            Some(sprint(std::slice::from_ref(value)))
-        }
-        ('s', Value::Strings(_)) => Some(sprint(std::slice::from_ref(value))),
+        (_, TemplateValue::Nil | TemplateValue::Missing) if verb == 'v' => Some("<nil>".into()),
+        (_, TemplateValue::Float(v)) => return float(out, flags, verb, *v),
+        (_, TemplateValue::Int(n)) => return integer(out, flags, verb, i128::from(*n), value),
+        (_, TemplateValue::Uint(n)) => return integer(out, flags, verb, i128::from(*n), value),
+        ('t', TemplateValue::Bool(b)) => Some(b.to_string()),
+        ('q', TemplateValue::Text(text)) => Some(Quoted(text).to_string()),
+        ('x', TemplateValue::Text(text)) => Some(text.bytes().map(|b| format!("{b:02x}")).collect()),
+        ('X', TemplateValue::Text(text)) => Some(text.bytes().map(|b| format!("{b:02X}")).collect()),
+        ('v', _)
+        | (
+            's',
+            TemplateValue::Text(_) | TemplateValue::Histogram(_) | TemplateValue::Time(_) | TemplateValue::Duration(_),
+        ) => Some(sprint(std::slice::from_ref(value))),
+        ('s', TemplateValue::Strings(_)) => Some(sprint(std::slice::from_ref(value))),
         _ => None,
     };
     match text {
@@ -217,8 +223,8 @@ fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Value)
     }
 }
 
-fn wrong_verb(out: &mut String, flags: FormatFlags, verb: char, value: &Value) {
-    if let Value::Nil | Value::Missing = value {
+fn wrong_verb(out: &mut String, flags: FormatFlags, verb: char, value: &TemplateValue) {
+    if let TemplateValue::Nil | TemplateValue::Missing = value {
         return out.push_str(&format!("%!{verb}(<nil>)"));
     }
     out.push_str(&format!("%!{verb}({}=", value.type_name()));
@@ -250,7 +256,7 @@ fn pad_number(out: &mut String, flags: FormatFlags, is_negative: bool, unsigned:
 
 fn float(out: &mut String, flags: FormatFlags, verb: char, v: f64) {
     if !matches!(verb, 'v' | 'g' | 'G' | 'e' | 'E' | 'f' | 'F' | 'x' | 'X') {
-        return wrong_verb(out, flags, verb, &Value::Float(v));
+        return wrong_verb(out, flags, verb, &TemplateValue::Float(v));
     }
     if !v.is_finite() {
         let text = match (v.is_nan(), v > 0.0, flags.plus) {
@@ -308,7 +314,7 @@ fn hexadecimal(v: f64, precision: Option<usize>) -> String {
     format!("0x{}{point}{fraction}p{sign}{:02}", mantissa >> 52, exponent.abs())
 }
 
-fn integer(out: &mut String, flags: FormatFlags, verb: char, n: i128, value: &Value) {
+fn integer(out: &mut String, flags: FormatFlags, verb: char, n: i128, value: &TemplateValue) {
     let positive = n.unsigned_abs();
     let digits = match verb {
         'v' | 'd' => positive.to_string(),

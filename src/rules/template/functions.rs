@@ -10,14 +10,14 @@ use std::sync::Arc;
 
 use super::builtins;
 use super::time::show_time;
-use super::value::{Sample, Strings, Value};
+use super::value::{Strings, TemplateSample, TemplateValue};
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision, parse_float};
 use crate::model::regexp::{Search, SyntaxError};
 use crate::model::time::parse_duration_ms;
 
 /// Looks up the result of a template query. Returns `None` if the query has not run yet.
-pub(super) type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<Sample>>>, String>> + Sync);
+pub(super) type QueryLookup<'a> = &'a (dyn Fn(&str) -> Option<Result<Arc<Vec<Arc<TemplateSample>>>, String>> + Sync);
 
 /// The inputs available to functions besides their arguments.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(super) enum FunctionError {
     NeedsQuery(String),
 }
 
-type FunctionResult = Result<Value, FunctionError>;
+type FunctionResult = Result<TemplateValue, FunctionError>;
 
 /// The type of a parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub(super) struct TemplateFunction {
     pub fixed: &'static [ParamType],
     /// Whether more arguments may follow.
     pub is_variadic: bool,
-    pub run: fn(&[Value], &FunctionContext<'_>) -> FunctionResult,
+    pub run: fn(&[TemplateValue], &FunctionContext<'_>) -> FunctionResult,
 }
 
 /// Whether there is a function of this name.
@@ -80,92 +80,98 @@ pub(super) fn named(name: &str) -> Option<TemplateFunction> {
     match name {
         "query" => function(&[Text], query),
         "first" => function(&[Samples], first),
-        "label" => {
-            function(&[Text, Sample], |a, _| Ok(Value::text(sample(&a[1])?.labels.get(text(&a[0])).map_or("", |v| v))))
-        }
+        "label" => function(&[Text, Sample], |a, _| {
+            Ok(TemplateValue::text(sample(&a[1])?.labels.get(text(&a[0])).map_or("", |v| v)))
+        }),
         "value" => function(&[Sample], |a, _| Ok(sample(&a[0])?.value.clone())),
-        "strvalue" => {
-            function(&[Sample], |a, _| Ok(Value::text(sample(&a[0])?.labels.get("__value__").map_or("", |v| v))))
-        }
+        "strvalue" => function(&[Sample], |a, _| {
+            Ok(TemplateValue::text(sample(&a[0])?.labels.get("__value__").map_or("", |v| v)))
+        }),
         "sortByLabel" => function(&[Text, Samples], sort_by_label),
         "args" => Some(TemplateFunction { fixed: &[], is_variadic: true, run: arguments }),
         "match" => function(&[Text, Text], |a, _| {
             let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(e.to_string()))?;
-            Ok(Value::Bool(pattern.is_match(text(&a[1]))))
+            Ok(TemplateValue::Bool(pattern.is_match(text(&a[1]))))
         }),
         "reReplaceAll" => function(&[Text, Text, Text], |a, _| {
             let invalid = |e: SyntaxError| format!("regexp: Compile(`{}`): {e}", text(&a[0]));
             let pattern = Search::new(text(&a[0])).map_err(|e| FunctionError::Failed(invalid(e)))?;
             let replaced = pattern.replace_all_within(text(&a[2]), text(&a[1]), super::value::MAX_TEXT_BYTES);
-            replaced.map(Value::text).ok_or_else(|| FunctionError::Failed("result is too large".to_owned()))
+            replaced.map(TemplateValue::text).ok_or_else(|| FunctionError::Failed("result is too large".to_owned()))
         }),
         "safeHtml" => function(&[Text], |a, _| Ok(a[0].clone())),
-        "title" => function(&[Text], |a, _| Ok(Value::text(title(text(&a[0]))))),
-        "toUpper" => function(&[Text], |a, _| Ok(Value::text(text(&a[0]).chars().map(upper).collect::<String>()))),
-        "toLower" => function(&[Text], |a, _| Ok(Value::text(text(&a[0]).chars().map(lower).collect::<String>()))),
-        "stripPort" => {
-            function(&[Text], |a, _| Ok(Value::text(split_port(text(&a[0])).map_or(text(&a[0]), |(host, _)| host))))
+        "title" => function(&[Text], |a, _| Ok(TemplateValue::text(title(text(&a[0]))))),
+        "toUpper" => {
+            function(&[Text], |a, _| Ok(TemplateValue::text(text(&a[0]).chars().map(upper).collect::<String>())))
         }
-        "stripDomain" => function(&[Text], |a, _| Ok(Value::text(without_domain(text(&a[0]))))),
-        "graphLink" => function(&[Text], |a, _| Ok(Value::text(link(text(&a[0]), 0)))),
-        "tableLink" => function(&[Text], |a, _| Ok(Value::text(link(text(&a[0]), 1)))),
-        "urlQueryEscape" => function(&[Text], |a, _| Ok(Value::text(builtins::query_escape(text(&a[0]))))),
-        "externalURL" => function(&[], |_, context| Ok(Value::text(external_url(context)?))),
-        "pathPrefix" => function(&[], |_, context| Ok(Value::text(path_of(external_url(context)?)))),
-        "now" => function(&[], |_, context| Ok(Value::Float(context.now_ms as f64 / 1000.0))),
+        "toLower" => {
+            function(&[Text], |a, _| Ok(TemplateValue::text(text(&a[0]).chars().map(lower).collect::<String>())))
+        }
+        "stripPort" => function(&[Text], |a, _| {
+            Ok(TemplateValue::text(split_port(text(&a[0])).map_or(text(&a[0]), |(host, _)| host)))
+        }),
+        "stripDomain" => function(&[Text], |a, _| Ok(TemplateValue::text(without_domain(text(&a[0]))))),
+        "graphLink" => function(&[Text], |a, _| Ok(TemplateValue::text(link(text(&a[0]), 0)))),
+        "tableLink" => function(&[Text], |a, _| Ok(TemplateValue::text(link(text(&a[0]), 1)))),
+        "urlQueryEscape" => function(&[Text], |a, _| Ok(TemplateValue::text(builtins::query_escape(text(&a[0]))))),
+        "externalURL" => function(&[], |_, context| Ok(TemplateValue::text(external_url(context)?))),
+        "pathPrefix" => function(&[], |_, context| Ok(TemplateValue::text(path_of(external_url(context)?)))),
+        "now" => function(&[], |_, context| Ok(TemplateValue::Float(context.now_ms as f64 / 1000.0))),
         "parseDuration" => function(&[Text], parse_duration),
-        "humanize" => function(&[Any], |a, _| Ok(Value::text(humanize(float(&a[0])?)))),
-        "humanize1024" => function(&[Any], |a, _| Ok(Value::text(humanize1024(float(&a[0])?)))),
-        "humanizeDuration" => function(&[Any], |a, _| Ok(Value::text(humanize_duration(float(&a[0])?)))),
-        "humanizePercentage" => function(&[Any], |a, _| Ok(Value::text(four_digits(float(&a[0])? * 100.0) + "%"))),
-        "humanizeTimestamp" => function(&[Any], humanize_timestamp),
-        "toTime" => {
-            function(&[Any], |a, _| Ok(Value::Time(nanoseconds(float(&a[0])?, "timestamp")? / 1_000_000 * 1_000_000)))
+        "humanize" => function(&[Any], |a, _| Ok(TemplateValue::text(humanize(float(&a[0])?)))),
+        "humanize1024" => function(&[Any], |a, _| Ok(TemplateValue::text(humanize1024(float(&a[0])?)))),
+        "humanizeDuration" => function(&[Any], |a, _| Ok(TemplateValue::text(humanize_duration(float(&a[0])?)))),
+        "humanizePercentage" => {
+            function(&[Any], |a, _| Ok(TemplateValue::text(four_digits(float(&a[0])? * 100.0) + "%")))
         }
-        "toDuration" => function(&[Any], |a, _| Ok(Value::Duration(nanoseconds(float(&a[0])?, "duration")?))),
+        "humanizeTimestamp" => function(&[Any], humanize_timestamp),
+        "toTime" => function(&[Any], |a, _| {
+            Ok(TemplateValue::Time(nanoseconds(float(&a[0])?, "timestamp")? / 1_000_000 * 1_000_000))
+        }),
+        "toDuration" => function(&[Any], |a, _| Ok(TemplateValue::Duration(nanoseconds(float(&a[0])?, "duration")?))),
         _ => builtins::lookup(name),
     }
 }
 
 /// The string in a type-checked argument.
-pub(super) fn text(value: &Value) -> &str {
-    if let Value::Text(text) = value { text } else { "" }
+pub(super) fn text(value: &TemplateValue) -> &str {
+    if let TemplateValue::Text(text) = value { text } else { "" }
 }
 
-fn sample(value: &Value) -> Result<&Sample, FunctionError> {
+fn sample(value: &TemplateValue) -> Result<&TemplateSample, FunctionError> {
     match value {
-        Value::Sample(sample) => Ok(sample),
+        TemplateValue::Sample(sample) => Ok(sample),
         _ => Err(FunctionError::Failed("no sample".into())),
     }
 }
 
-fn samples(value: &Value) -> &[Arc<Sample>] {
-    if let Value::Samples(samples) = value { samples } else { &[] }
+fn samples(value: &TemplateValue) -> &[Arc<TemplateSample>] {
+    if let TemplateValue::Samples(samples) = value { samples } else { &[] }
 }
 
-fn query(arguments: &[Value], context: &FunctionContext<'_>) -> FunctionResult {
+fn query(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> FunctionResult {
     let query = text(&arguments[0]);
     match (context.query_lookup)(query) {
-        Some(Ok(samples)) => Ok(Value::Samples(samples)),
+        Some(Ok(samples)) => Ok(TemplateValue::Samples(samples)),
         Some(Err(message)) => Err(FunctionError::Failed(message)),
         None => Err(FunctionError::NeedsQuery(query.to_owned())),
     }
 }
 
-fn first(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+fn first(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
     let none = || FunctionError::Failed("first() called on vector with no elements".into());
-    samples(&arguments[0]).first().map(|first| Value::Sample(Arc::clone(first))).ok_or_else(none)
+    samples(&arguments[0]).first().map(|first| TemplateValue::Sample(Arc::clone(first))).ok_or_else(none)
 }
 
-fn sort_by_label(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+fn sort_by_label(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
     let (name, mut sorted) = (text(&arguments[0]), samples(&arguments[1]).to_vec());
     sorted.sort_by(|a, b| a.labels.get(name).cmp(&b.labels.get(name)));
-    Ok(Value::Samples(Arc::new(sorted)))
+    Ok(TemplateValue::Samples(Arc::new(sorted)))
 }
 
-fn arguments(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+fn arguments(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
     let named = arguments.iter().enumerate().map(|(i, value)| (format!("arg{i}"), value.clone()));
-    Ok(Value::Arguments(Arc::new(named.collect::<BTreeMap<_, _>>())))
+    Ok(TemplateValue::Arguments(Arc::new(named.collect::<BTreeMap<_, _>>())))
 }
 
 fn external_url<'a>(context: &FunctionContext<'a>) -> Result<&'a str, FunctionError> {
@@ -180,13 +186,13 @@ fn path_of(url: &str) -> &str {
 }
 
 /// Converts a value to a float.
-fn float(value: &Value) -> Result<f64, FunctionError> {
+fn float(value: &TemplateValue) -> Result<f64, FunctionError> {
     match value {
-        Value::Float(v) => Ok(*v),
-        Value::Int(n) => Ok(*n as f64),
-        Value::Uint(n) => Ok(*n as f64),
-        Value::Duration(ns) => Ok(*ns as f64 / 1e9),
-        Value::Text(text) => {
+        TemplateValue::Float(v) => Ok(*v),
+        TemplateValue::Int(n) => Ok(*n as f64),
+        TemplateValue::Uint(n) => Ok(*n as f64),
+        TemplateValue::Duration(ns) => Ok(*ns as f64 / 1e9),
+        TemplateValue::Text(text) => {
             let special = match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
                 "inf" | "infinity" if text.starts_with('-') => Some(f64::NEG_INFINITY),
                 "inf" | "infinity" => Some(f64::INFINITY),
@@ -283,22 +289,22 @@ fn nanoseconds(seconds: f64, quantity: &str) -> Result<i64, FunctionError> {
     Ok(ns as i64)
 }
 
-fn humanize_timestamp(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+fn humanize_timestamp(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
     let v = float(&arguments[0])?;
     if !v.is_finite() {
-        return Ok(Value::text(four_digits(v)));
+        return Ok(TemplateValue::text(four_digits(v)));
     }
     // Prometheus truncates to milliseconds.
     let ms = nanoseconds(v, "timestamp")? / 1_000_000;
-    Ok(Value::text(show_time(ms * 1_000_000)))
+    Ok(TemplateValue::text(show_time(ms * 1_000_000)))
 }
 
-fn parse_duration(arguments: &[Value], _: &FunctionContext<'_>) -> FunctionResult {
+fn parse_duration(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
     let whole = text(&arguments[0]);
     let (sign, plain) = whole.strip_prefix('-').map_or((1.0, whole), |plain| (-1.0, plain));
     let invalid = |_| FunctionError::Failed(format!("not a valid duration string: {}", Quoted(whole)));
     let ms = parse_duration_ms(plain).map_err(invalid)?;
-    Ok(Value::Float(sign * ms as f64 / 1000.0))
+    Ok(TemplateValue::Float(sign * ms as f64 / 1000.0))
 }
 
 fn link(expr: &str, tab: u8) -> String {

@@ -41,7 +41,7 @@ pub(super) enum TemplateTokenKind {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Token {
+pub(super) struct TemplateToken {
     pub kind: TemplateTokenKind,
     /// Byte offset in the source.
     pub offset: usize,
@@ -53,7 +53,7 @@ pub(super) struct Token {
 /// Keywords that start a control action.
 const KEYWORDS: [&str; 10] = ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
 
-impl Token {
+impl TemplateToken {
     /// Formats the token for error messages.
     pub(super) fn describe(&self) -> String {
         match self.kind {
@@ -69,14 +69,14 @@ impl Token {
     }
 }
 
-pub(super) struct Lexer<'a> {
+pub(super) struct TemplateLexer<'a> {
     text: &'a str,
     at: usize,
     line: usize,
     /// Whether the next character belongs to an action.
     in_action: bool,
     parens: usize,
-    ready: VecDeque<Token>,
+    ready: VecDeque<TemplateToken>,
     ended: bool,
 }
 
@@ -95,19 +95,19 @@ fn character(c: char) -> String {
     if is_printable { format!("{code} '{c}'") } else { code }
 }
 
-impl<'a> Lexer<'a> {
+impl<'a> TemplateLexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         Self { text, at: 0, line: 1, in_action: false, parens: 0, ready: VecDeque::new(), ended: false }
     }
 
     /// Returns the next token. At the end of input, keeps returning [`TemplateTokenKind::Eof`].
-    pub(super) fn next(&mut self) -> Token {
+    pub(super) fn next(&mut self) -> TemplateToken {
         loop {
             if let Some(token) = self.ready.pop_front() {
                 return token;
             }
             if self.ended {
-                return Token {
+                return TemplateToken {
                     kind: TemplateTokenKind::Eof,
                     offset: self.text.len(),
                     line: self.line,
@@ -131,7 +131,7 @@ impl<'a> Lexer<'a> {
         let text = self.rest()[..len].to_owned();
         let (at, line) = (self.at, self.line);
         self.skip(len);
-        self.ready.push_back(Token { kind, offset: at, line, text });
+        self.ready.push_back(TemplateToken { kind, offset: at, line, text });
     }
 
     fn skip(&mut self, len: usize) {
@@ -140,7 +140,7 @@ impl<'a> Lexer<'a> {
     }
 
     fn fail(&mut self, message: impl Into<String>) {
-        self.ready.push_back(Token {
+        self.ready.push_back(TemplateToken {
             kind: TemplateTokenKind::Error,
             offset: self.at,
             line: self.line,
@@ -208,7 +208,12 @@ impl<'a> Lexer<'a> {
                 return self.fail("unclosed left paren");
             }
             let (at, line) = (self.at, self.line);
-            self.ready.push_back(Token { kind: TemplateTokenKind::Close, offset: at, line, text: CLOSE.into() });
+            self.ready.push_back(TemplateToken {
+                kind: TemplateTokenKind::Close,
+                offset: at,
+                line,
+                text: CLOSE.into(),
+            });
             return self.leave(len, trims);
         }
         let Some(c) = self.peek() else { return self.fail("unclosed action") };

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) use functions::string_map;
-pub(crate) use value::{Data, Sample, Strings, Value};
+pub(crate) use value::{Data, Strings, TemplateSample, TemplateValue};
 
 /// Prometheus prepends this to every template, so it shifts the columns in error messages.
 const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
@@ -37,7 +37,7 @@ pub(crate) struct Template {
 }
 
 /// The result or error of a template query.
-pub(crate) type TemplateQueryResult = Result<Arc<Vec<Arc<Sample>>>, String>;
+pub(crate) type TemplateQueryResult = Result<Arc<Vec<Arc<TemplateSample>>>, String>;
 
 /// Template query results, keyed by query text.
 pub(crate) type TemplateQueryResults = BTreeMap<String, TemplateQueryResult>;
@@ -64,7 +64,7 @@ impl Template {
     ) -> Result<String, NeedsQuery> {
         let lookup = |query: &str| results.get(query).cloned();
         let context = functions::FunctionContext { now_ms, external_url, query_lookup: &lookup };
-        match exec::execute(&self.name, &self.text, &self.trees, Value::Data(Arc::clone(data)), &context) {
+        match exec::execute(&self.name, &self.text, &self.trees, TemplateValue::Data(Arc::clone(data)), &context) {
             Ok(text) => Ok(text),
             Err(exec::ExecInterrupt::NeedsQuery(query)) => Err(NeedsQuery(query)),
             Err(exec::ExecInterrupt::Failed(reason)) => {

@@ -7,9 +7,11 @@
 use std::sync::Arc;
 
 use super::functions;
-use super::lexer::{Lexer, TemplateTokenKind, Token};
+use super::lexer::{TemplateLexer, TemplateToken, TemplateTokenKind};
 use super::quote::unquote;
-use super::tree::{Branch, Command, Expr, Node, ParsedTemplate, Pipeline, TemplateExprKind};
+use super::tree::{
+    Branch, ParsedTemplate, TemplateCommand, TemplateExpr, TemplateExprKind, TemplateNode, TemplatePipeline,
+};
 use crate::model::labels::Quoted;
 use crate::model::number::parse_float;
 
@@ -18,9 +20,9 @@ const MAX_DEPTH: usize = 100;
 
 /// Parses a template. `name` appears in error messages.
 pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
-    let mut parser = Parser {
+    let mut parser = TemplateParser {
         name,
-        lexer: Lexer::new(text),
+        lexer: TemplateLexer::new(text),
         lookahead: Vec::new(),
         line: 1,
         variables: vec!["$".into()],
@@ -32,11 +34,11 @@ pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
     Ok(parser.trees)
 }
 
-struct Parser<'a> {
+struct TemplateParser<'a> {
     name: &'a str,
-    lexer: Lexer<'a>,
+    lexer: TemplateLexer<'a>,
     /// Stack of lookahead tokens, with the next one on top.
-    lookahead: Vec<Token>,
+    lookahead: Vec<TemplateToken>,
     /// Line of the last token.
     line: usize,
     variables: Vec<Box<str>>,
@@ -48,12 +50,12 @@ struct Parser<'a> {
 
 /// The action that terminates a list of nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum BlockEnd {
     End,
     Else,
 }
 
-impl End {
+impl BlockEnd {
     fn shown(self) -> &'static str {
         if self == Self::End { "{{end}}" } else { "{{else}}" }
     }
@@ -61,26 +63,26 @@ impl End {
 
 /// A node or a list terminator.
 enum ListElement {
-    Node(Node),
+    Node(TemplateNode),
     /// A definition or a comment.
     Nothing,
-    End(End),
+    End(BlockEnd),
 }
 
 type TemplateParseResult<T> = Result<T, String>;
 
-impl Parser<'_> {
+impl TemplateParser<'_> {
     fn fail<T>(&self, message: impl AsRef<str>) -> TemplateParseResult<T> {
         Err(format!("template: {}:{}: {}", self.name, self.line, message.as_ref()))
     }
 
-    fn next(&mut self) -> Token {
+    fn next(&mut self) -> TemplateToken {
         let token = self.lookahead.pop().unwrap_or_else(|| self.lexer.next());
         self.line = token.line;
         token
     }
 
-    fn next_non_space(&mut self) -> Token {
+    fn next_non_space(&mut self) -> TemplateToken {
         loop {
             let token = self.next();
             if token.kind != TemplateTokenKind::Space {
@@ -89,23 +91,23 @@ impl Parser<'_> {
         }
     }
 
-    fn push_back(&mut self, token: Token) {
+    fn push_back(&mut self, token: TemplateToken) {
         self.lookahead.push(token);
     }
 
-    fn peek(&mut self) -> Token {
+    fn peek(&mut self) -> TemplateToken {
         let token = self.next();
         self.push_back(token.clone());
         token
     }
 
-    fn peek_non_space(&mut self) -> Token {
+    fn peek_non_space(&mut self) -> TemplateToken {
         let token = self.next_non_space();
         self.push_back(token.clone());
         token
     }
 
-    fn unexpected<T>(&self, token: &Token, context: &str) -> TemplateParseResult<T> {
+    fn unexpected<T>(&self, token: &TemplateToken, context: &str) -> TemplateParseResult<T> {
         match token.kind {
             TemplateTokenKind::Error => self.fail(&token.text),
             _ => self.fail(format!("unexpected {} in {context}", token.describe())),
@@ -139,7 +141,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn list(&mut self) -> TemplateParseResult<(Vec<Node>, End)> {
+    fn list(&mut self) -> TemplateParseResult<(Vec<TemplateNode>, BlockEnd)> {
         let mut nodes = Vec::new();
         while self.peek_non_space().kind != TemplateTokenKind::Eof {
             match self.element()? {
@@ -154,7 +156,7 @@ impl Parser<'_> {
     fn element(&mut self) -> TemplateParseResult<ListElement> {
         let token = self.next();
         match token.kind {
-            TemplateTokenKind::Text => Ok(ListElement::Node(Node::Text(token.text.into()))),
+            TemplateTokenKind::Text => Ok(ListElement::Node(TemplateNode::Text(token.text.into()))),
             TemplateTokenKind::Open => self.nested(Self::action),
             _ => self.unexpected(&token, "input"),
         }
@@ -164,15 +166,15 @@ impl Parser<'_> {
         let token = self.next_non_space();
         if token.kind != TemplateTokenKind::Keyword {
             self.push_back(token);
-            return Ok(ListElement::Node(Node::Print(self.pipeline("command", TemplateTokenKind::Close)?)));
+            return Ok(ListElement::Node(TemplateNode::Print(self.pipeline("command", TemplateTokenKind::Close)?)));
         }
         Ok(match token.text.as_str() {
-            "if" => ListElement::Node(Node::If(self.branch("if")?)),
-            "with" => ListElement::Node(Node::With(self.branch("with")?)),
-            "range" => ListElement::Node(Node::Range(self.branch("range")?)),
+            "if" => ListElement::Node(TemplateNode::If(self.branch("if")?)),
+            "with" => ListElement::Node(TemplateNode::With(self.branch("with")?)),
+            "range" => ListElement::Node(TemplateNode::Range(self.branch("range")?)),
             "end" => {
                 self.close("end")?;
-                ListElement::End(End::End)
+                ListElement::End(BlockEnd::End)
             }
             "else" => {
                 // `else if` is an `if` inside of the `else`.
@@ -180,7 +182,7 @@ impl Parser<'_> {
                 if !(next.kind == TemplateTokenKind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
                     self.close("else")?;
                 }
-                ListElement::End(End::Else)
+                ListElement::End(BlockEnd::Else)
             }
             "define" => self.definition()?,
             "block" => self.block()?,
@@ -189,13 +191,13 @@ impl Parser<'_> {
         })
     }
 
-    fn loop_control(&mut self, word: &str) -> TemplateParseResult<Node> {
+    fn loop_control(&mut self, word: &str) -> TemplateParseResult<TemplateNode> {
         let shown = format!("{{{{{word}}}}}");
         self.close(&shown)?;
         if self.ranges == 0 {
             return self.fail(format!("{shown} outside {{{{range}}}}"));
         }
-        Ok(if word == "break" { Node::Break } else { Node::Continue })
+        Ok(if word == "break" { TemplateNode::Break } else { TemplateNode::Continue })
     }
 
     fn branch(&mut self, context: &str) -> TemplateParseResult<Branch> {
@@ -206,22 +208,22 @@ impl Parser<'_> {
         let (body, end) = self.list()?;
         self.ranges -= is_range;
         let otherwise = match end {
-            End::End => Vec::new(),
-            End::Else => self.otherwise(context)?,
+            BlockEnd::End => Vec::new(),
+            BlockEnd::Else => self.otherwise(context)?,
         };
         self.variables.truncate(known);
         Ok(Branch { pipeline, body, otherwise })
     }
 
-    fn otherwise(&mut self, context: &str) -> TemplateParseResult<Vec<Node>> {
+    fn otherwise(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
         let next = self.peek_non_space();
         if next.kind == TemplateTokenKind::Keyword && next.text == context && context != "range" {
             self.next_non_space();
             let branch = self.nested(|parser| parser.branch(context))?;
-            return Ok(vec![if context == "if" { Node::If(branch) } else { Node::With(branch) }]);
+            return Ok(vec![if context == "if" { TemplateNode::If(branch) } else { TemplateNode::With(branch) }]);
         }
         match self.list()? {
-            (nodes, End::End) => Ok(nodes),
+            (nodes, BlockEnd::End) => Ok(nodes),
             (_, end) => self.fail(format!("expected end; found {}", end.shown())),
         }
     }
@@ -243,12 +245,12 @@ impl Parser<'_> {
         Ok(ListElement::Nothing)
     }
 
-    fn body_of_definition(&mut self, context: &str) -> TemplateParseResult<Vec<Node>> {
+    fn body_of_definition(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
         // A definition cannot access the variables of the enclosing template.
         let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.ranges));
         let (body, end) = self.list()?;
         (self.variables, self.ranges) = outer;
-        if end == End::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.shown())) }
+        if end == BlockEnd::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.shown())) }
     }
 
     fn block(&mut self) -> TemplateParseResult<ListElement> {
@@ -256,7 +258,7 @@ impl Parser<'_> {
         let data = self.pipeline("block clause", TemplateTokenKind::Close)?;
         let body = self.body_of_definition("block clause")?;
         self.trees.defined.insert(name.clone(), Arc::new(body));
-        Ok(ListElement::Node(Node::Template(at, name, Some(data))))
+        Ok(ListElement::Node(TemplateNode::Template(at, name, Some(data))))
     }
 
     fn call(&mut self) -> TemplateParseResult<ListElement> {
@@ -270,12 +272,12 @@ impl Parser<'_> {
                 Some(self.pipeline(CONTEXT, TemplateTokenKind::Close)?)
             }
         };
-        Ok(ListElement::Node(Node::Template(at, name, data)))
+        Ok(ListElement::Node(TemplateNode::Template(at, name, data)))
     }
 
-    fn pipeline(&mut self, context: &str, end: TemplateTokenKind) -> TemplateParseResult<Pipeline> {
+    fn pipeline(&mut self, context: &str, end: TemplateTokenKind) -> TemplateParseResult<TemplatePipeline> {
         let at = self.peek_non_space().offset;
-        let mut pipeline = Pipeline { offset: at, variables: Vec::new(), assigns: false, commands: Vec::new() };
+        let mut pipeline = TemplatePipeline { offset: at, variables: Vec::new(), assigns: false, commands: Vec::new() };
         while self.declaration(context, &mut pipeline)? {}
         loop {
             let token = self.next_non_space();
@@ -302,7 +304,7 @@ impl Parser<'_> {
         if pipeline.commands.is_empty() {
             return self.fail(format!("missing value for {context}"));
         }
-        let is_constant = |command: &Command| {
+        let is_constant = |command: &TemplateCommand| {
             let first = command.operands.first().map(|word| &word.kind);
             matches!(
                 first,
@@ -323,7 +325,7 @@ impl Parser<'_> {
     }
 
     /// Parses a variable that the pipeline declares or assigns. Returns whether another one follows.
-    fn declaration(&mut self, context: &str, pipeline: &mut Pipeline) -> TemplateParseResult<bool> {
+    fn declaration(&mut self, context: &str, pipeline: &mut TemplatePipeline) -> TemplateParseResult<bool> {
         let variable = self.peek_non_space();
         if variable.kind != TemplateTokenKind::Variable {
             return Ok(false);
@@ -355,8 +357,8 @@ impl Parser<'_> {
         }
     }
 
-    fn command(&mut self) -> TemplateParseResult<Command> {
-        let mut command = Command { offset: self.peek_non_space().offset, operands: Vec::new() };
+    fn command(&mut self) -> TemplateParseResult<TemplateCommand> {
+        let mut command = TemplateCommand { offset: self.peek_non_space().offset, operands: Vec::new() };
         loop {
             if let Some(word) = self.operand()? {
                 command.operands.push(word);
@@ -377,7 +379,7 @@ impl Parser<'_> {
     }
 
     /// Parses a term and any field accesses on it.
-    fn operand(&mut self) -> TemplateParseResult<Option<Expr>> {
+    fn operand(&mut self) -> TemplateParseResult<Option<TemplateExpr>> {
         let Some(mut term) = self.term()? else { return Ok(None) };
         let first = self.peek();
         if first.kind != TemplateTokenKind::Field {
@@ -391,11 +393,11 @@ impl Parser<'_> {
         term = match term.kind {
             TemplateExprKind::Field(mut before) => {
                 before.extend(names);
-                Expr { offset: at, kind: TemplateExprKind::Field(before) }
+                TemplateExpr { offset: at, kind: TemplateExprKind::Field(before) }
             }
             TemplateExprKind::Variable(name, mut before) => {
                 before.extend(names);
-                Expr { offset: at, kind: TemplateExprKind::Variable(name, before) }
+                TemplateExpr { offset: at, kind: TemplateExprKind::Variable(name, before) }
             }
             TemplateExprKind::Bool(_)
             | TemplateExprKind::Text(..)
@@ -406,12 +408,12 @@ impl Parser<'_> {
                 let shown = Quoted(&term.to_string()).to_string();
                 return self.fail(format!("unexpected . after term {shown}"));
             }
-            _ => Expr { offset: at, kind: TemplateExprKind::Chain(Box::new(term), names) },
+            _ => TemplateExpr { offset: at, kind: TemplateExprKind::Chain(Box::new(term), names) },
         };
         Ok(Some(term))
     }
 
-    fn term(&mut self) -> TemplateParseResult<Option<Expr>> {
+    fn term(&mut self) -> TemplateParseResult<Option<TemplateExpr>> {
         let token = self.next_non_space();
         let expr_kind = match token.kind {
             TemplateTokenKind::Identifier if !functions::exists(&token.text) => {
@@ -441,7 +443,7 @@ impl Parser<'_> {
             TemplateTokenKind::LeftParen => {
                 let pipeline =
                     self.nested(|parser| parser.pipeline("parenthesized pipeline", TemplateTokenKind::RightParen))?;
-                return Ok(Some(Expr {
+                return Ok(Some(TemplateExpr {
                     offset: pipeline.offset,
                     kind: TemplateExprKind::Pipeline(Box::new(pipeline)),
                 }));
@@ -451,17 +453,17 @@ impl Parser<'_> {
                 return Ok(None);
             }
         };
-        Ok(Some(Expr { offset: token.offset, kind: expr_kind }))
+        Ok(Some(TemplateExpr { offset: token.offset, kind: expr_kind }))
     }
 
-    fn unquoted(&self, token: &Token) -> TemplateParseResult<Box<str>> {
+    fn unquoted(&self, token: &TemplateToken) -> TemplateParseResult<Box<str>> {
         match unquote(&token.text) {
             Some(text) => Ok(text.into()),
             None => self.fail("invalid syntax"),
         }
     }
 
-    fn number(&self, token: &Token) -> TemplateParseResult<TemplateExprKind> {
+    fn number(&self, token: &TemplateToken) -> TemplateParseResult<TemplateExprKind> {
         let (plain, text) = (token.text.replace('_', ""), token.text.as_str());
         let (sign, digits) = match plain.strip_prefix('-') {
             Some(digits) => (-1, digits),
@@ -486,7 +488,7 @@ impl Parser<'_> {
     }
 }
 
-impl Token {
+impl TemplateToken {
     /// The quoted text, without truncation.
     fn quoted_text(&self) -> String {
         Quoted(&self.text).to_string()

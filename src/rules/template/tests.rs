@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value as Json;
 
 use super::functions::FunctionContext;
-use super::value::{Sample, Value};
+use super::value::{TemplateSample, TemplateValue};
 use super::{Data, Template, TemplateQueryResult, TemplateQueryResults, exec, parser, string_map};
 use crate::model::Labels;
 use crate::promql::exec::control::CancelToken;
@@ -31,40 +31,40 @@ fn number(json: &Json) -> f64 {
     json.as_f64().unwrap_or_else(|| json.as_str().unwrap().trim_start_matches('+').parse().unwrap())
 }
 
-fn typed(kind: &str, value: &Json) -> Value {
+fn typed(kind: &str, value: &Json) -> TemplateValue {
     match kind {
-        "int" | "int64" => Value::Int(value.as_i64().unwrap()),
-        "uint" | "uint64" => Value::Uint(value.as_u64().unwrap()),
-        "float64" => Value::Float(number(value)),
-        "string" => Value::text(value.as_str().unwrap()),
+        "int" | "int64" => TemplateValue::Int(value.as_i64().unwrap()),
+        "uint" | "uint64" => TemplateValue::Uint(value.as_u64().unwrap()),
+        "float64" => TemplateValue::Float(number(value)),
+        "string" => TemplateValue::text(value.as_str().unwrap()),
         other => panic!("no value of type {other}"),
     }
 }
 
-fn input(case: &Json) -> Value {
+fn input(case: &Json) -> TemplateValue {
     let input = &case["input"];
     match input["type"].as_str() {
-        None => Value::Missing,
-        Some("sample") => Value::Sample(Arc::new(sample(&Json::Null, &input["value"]))),
+        None => TemplateValue::Missing,
+        Some("sample") => TemplateValue::Sample(Arc::new(sample(&Json::Null, &input["value"]))),
         Some(list) if list.starts_with("[]") => {
             let corrected = |value: &Json| match value.as_f64() {
                 Some(wrong) if wrong == WRONG_DURATION.0 => Json::from(WRONG_DURATION.1),
                 _ => value.clone(),
             };
             let values = input["values"].as_array().unwrap().iter().map(|value| typed(&list[2..], &corrected(value)));
-            Value::List(Arc::new(values.collect()))
+            TemplateValue::List(Arc::new(values.collect()))
         }
         Some(kind) => typed(kind, &input["values"]),
     }
 }
 
-fn sample(labels: &Json, value: &Json) -> Sample {
+fn sample(labels: &Json, value: &Json) -> TemplateSample {
     let pairs = labels.as_object().into_iter().flatten().map(|(name, value)| (name.as_str(), value.as_str().unwrap()));
     let value = match value.get("histogram") {
-        Some(h) => Value::Histogram(format!("{{count:{}, sum:{}}}", h["count"], h["sum"]).into()),
-        None => Value::Float(number(value)),
+        Some(h) => TemplateValue::Histogram(format!("{{count:{}, sum:{}}}", h["count"], h["sum"]).into()),
+        None => TemplateValue::Float(number(value)),
     };
-    Sample { labels: string_map(pairs), value }
+    TemplateSample { labels: string_map(pairs), value }
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn annotations_match_prometheus_exactly() {
         let text = case["template"].as_str().unwrap();
         let labels = [("__name__", "m"), ("instance", "host1.example.com:9100"), ("job", "node")];
         let (labels, value) = match case["value"].as_str() {
-            None => (string_map(labels), Value::Float(0.25)),
+            None => (string_map(labels), TemplateValue::Float(0.25)),
             Some(scalar) => (string_map([]), evaluate(&source, scalar).unwrap()[0].value.clone()),
         };
         let data = Arc::new(Data {
@@ -171,8 +171,9 @@ fn parse_errors_match_go() {
 #[test]
 fn values_are_printed_as_by_go() {
     let labels = string_map([("i", "a")]);
-    let data = Data { labels, external_labels: string_map([]), external_url: "".into(), value: Value::Float(1.0) };
-    let sample = Sample { labels: string_map([("i", "a")]), value: Value::Float(1.0) };
+    let data =
+        Data { labels, external_labels: string_map([]), external_url: "".into(), value: TemplateValue::Float(1.0) };
+    let sample = TemplateSample { labels: string_map([("i", "a")]), value: TemplateValue::Float(1.0) };
     let answers = TemplateQueryResults::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
     let data = Arc::new(data);
     let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &answers).unwrap();
@@ -195,7 +196,7 @@ fn templates_that_call_themselves_or_each_other_without_end_are_stopped() {
         labels: string_map([]),
         external_labels: string_map([]),
         external_url: "".into(),
-        value: Value::Float(1.0),
+        value: TemplateValue::Float(1.0),
     });
     let expand =
         |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new()).unwrap();
@@ -224,7 +225,7 @@ fn templates_cannot_exhaust_memory() {
         labels: string_map([]),
         external_labels: string_map([]),
         external_url: "".into(),
-        value: Value::Nil,
+        value: TemplateValue::Nil,
     });
     let expand =
         |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new()).unwrap();

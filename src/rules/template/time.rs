@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use jiff::civil::{DateTime, Weekday};
 use jiff::tz::TimeZone;
 
-use super::value::Value;
+use super::value::TemplateValue;
 
 const SECOND: i64 = 1_000_000_000;
 const MONTHS: [&str; 12] = [
@@ -201,29 +201,33 @@ fn show_seconds(ns: u64) -> String {
 }
 
 /// Calls a method on a time or duration. Returns `None` if there is no such method.
-pub(super) fn call_method(value: &Value, name: &str, arguments: &[Value]) -> Result<Option<Value>, String> {
+pub(super) fn call_method(
+    value: &TemplateValue,
+    name: &str,
+    arguments: &[TemplateValue],
+) -> Result<Option<TemplateValue>, String> {
     let check_arity = |n: usize| {
         let have = arguments.len();
         if have == n { Ok(()) } else { Err(format!("wrong number of args for {name}: want {n} got {have}")) }
     };
-    if let (Value::Time(ns), "Format") = (value, name) {
+    if let (TemplateValue::Time(ns), "Format") = (value, name) {
         check_arity(1)?;
-        let Value::Text(layout) = &arguments[0] else { return Err(expected("string", &arguments[0])) };
-        return Ok(Some(Value::text(format_time(*ns, layout))));
+        let TemplateValue::Text(layout) = &arguments[0] else { return Err(expected("string", &arguments[0])) };
+        return Ok(Some(TemplateValue::text(format_time(*ns, layout))));
     }
-    if let (Value::Time(ns), "Add") = (value, name) {
+    if let (TemplateValue::Time(ns), "Add") = (value, name) {
         check_arity(1)?;
-        let Value::Duration(by) = arguments[0] else { return Err(expected("time.Duration", &arguments[0])) };
-        return Ok(Some(Value::Time(ns.saturating_add(by))));
+        let TemplateValue::Duration(by) = arguments[0] else { return Err(expected("time.Duration", &arguments[0])) };
+        return Ok(Some(TemplateValue::Time(ns.saturating_add(by))));
     }
-    if let (Value::Time(ns), "Sub") = (value, name) {
+    if let (TemplateValue::Time(ns), "Sub") = (value, name) {
         check_arity(1)?;
-        let Value::Time(other) = arguments[0] else { return Err(expected("time.Time", &arguments[0])) };
-        return Ok(Some(Value::Duration(ns.saturating_sub(other))));
+        let TemplateValue::Time(other) = arguments[0] else { return Err(expected("time.Time", &arguments[0])) };
+        return Ok(Some(TemplateValue::Duration(ns.saturating_sub(other))));
     }
     let plain = match value {
-        Value::Time(ns) => time_method(*ns, name),
-        Value::Duration(ns) => duration_method(*ns, name),
+        TemplateValue::Time(ns) => time_method(*ns, name),
+        TemplateValue::Duration(ns) => duration_method(*ns, name),
         _ => None,
     };
     if plain.is_some() {
@@ -232,40 +236,40 @@ pub(super) fn call_method(value: &Value, name: &str, arguments: &[Value]) -> Res
     Ok(plain)
 }
 
-fn expected(type_name: &str, value: &Value) -> String {
+fn expected(type_name: &str, value: &TemplateValue) -> String {
     format!("wrong type for value; expected {type_name}; got {}", value.type_name())
 }
 
-fn time_method(ns: i64, name: &str) -> Option<Value> {
+fn time_method(ns: i64, name: &str) -> Option<TemplateValue> {
     let time = civil(ns);
     Some(match name {
-        "Unix" => Value::Int(ns.div_euclid(SECOND)),
-        "UnixMilli" => Value::Int(ns.div_euclid(1_000_000)),
-        "UnixMicro" => Value::Int(ns.div_euclid(1_000)),
-        "UnixNano" => Value::Int(ns),
-        "Year" => Value::Int(i64::from(time.year())),
-        "Month" => Value::text(MONTHS[usize::from(time.month().unsigned_abs()) - 1]),
-        "Day" => Value::Int(i64::from(time.day())),
-        "Hour" => Value::Int(i64::from(time.hour())),
-        "Minute" => Value::Int(i64::from(time.minute())),
-        "Second" => Value::Int(i64::from(time.second())),
-        "YearDay" => Value::Int(i64::from(time.day_of_year())),
-        "Weekday" => Value::text(weekday(&time)),
-        "String" => Value::text(show_time(ns)),
-        "UTC" | "Local" => Value::Time(ns),
+        "Unix" => TemplateValue::Int(ns.div_euclid(SECOND)),
+        "UnixMilli" => TemplateValue::Int(ns.div_euclid(1_000_000)),
+        "UnixMicro" => TemplateValue::Int(ns.div_euclid(1_000)),
+        "UnixNano" => TemplateValue::Int(ns),
+        "Year" => TemplateValue::Int(i64::from(time.year())),
+        "Month" => TemplateValue::text(MONTHS[usize::from(time.month().unsigned_abs()) - 1]),
+        "Day" => TemplateValue::Int(i64::from(time.day())),
+        "Hour" => TemplateValue::Int(i64::from(time.hour())),
+        "Minute" => TemplateValue::Int(i64::from(time.minute())),
+        "Second" => TemplateValue::Int(i64::from(time.second())),
+        "YearDay" => TemplateValue::Int(i64::from(time.day_of_year())),
+        "Weekday" => TemplateValue::text(weekday(&time)),
+        "String" => TemplateValue::text(show_time(ns)),
+        "UTC" | "Local" => TemplateValue::Time(ns),
         _ => return None,
     })
 }
 
-fn duration_method(ns: i64, name: &str) -> Option<Value> {
+fn duration_method(ns: i64, name: &str) -> Option<TemplateValue> {
     Some(match name {
-        "String" => Value::text(show_duration(ns)),
-        "Hours" => Value::Float(ns as f64 / 3.6e12),
-        "Minutes" => Value::Float(ns as f64 / 6e10),
-        "Seconds" => Value::Float(ns as f64 / 1e9),
-        "Milliseconds" => Value::Int(ns / 1_000_000),
-        "Microseconds" => Value::Int(ns / 1_000),
-        "Nanoseconds" => Value::Int(ns),
+        "String" => TemplateValue::text(show_duration(ns)),
+        "Hours" => TemplateValue::Float(ns as f64 / 3.6e12),
+        "Minutes" => TemplateValue::Float(ns as f64 / 6e10),
+        "Seconds" => TemplateValue::Float(ns as f64 / 1e9),
+        "Milliseconds" => TemplateValue::Int(ns / 1_000_000),
+        "Microseconds" => TemplateValue::Int(ns / 1_000),
+        "Nanoseconds" => TemplateValue::Int(ns),
         _ => return None,
     })
 }

@@ -10,7 +10,7 @@ use crate::model::labels::Quoted;
 
 /// A part of an action that has a value.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Expr {
+pub(super) struct TemplateExpr {
     /// Byte offset in the source.
     pub offset: usize,
     pub kind: TemplateExprKind,
@@ -32,40 +32,40 @@ pub(super) enum TemplateExprKind {
     /// `$x.a.b`: the variable with its `$`, and fields.
     Variable(Box<str>, Vec<Box<str>>),
     /// Field accesses on another expression.
-    Chain(Box<Expr>, Vec<Box<str>>),
+    Chain(Box<TemplateExpr>, Vec<Box<str>>),
     /// The name of a function.
     Function(Box<str>),
-    Pipeline(Box<Pipeline>),
+    Pipeline(Box<TemplatePipeline>),
 }
 
 /// An operand with arguments.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Command {
+pub(super) struct TemplateCommand {
     pub offset: usize,
     /// Never empty.
-    pub operands: Vec<Expr>,
+    pub operands: Vec<TemplateExpr>,
 }
 
 /// A sequence of commands, each receiving the previous command's value.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Pipeline {
+pub(super) struct TemplatePipeline {
     pub offset: usize,
     /// The variables that receive the result.
     pub variables: Vec<Box<str>>,
     /// Whether the variables are assigned (`=`) rather than declared (`:=`).
     pub assigns: bool,
-    pub commands: Vec<Command>,
+    pub commands: Vec<TemplateCommand>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Node {
+pub(super) enum TemplateNode {
     Text(Box<str>),
-    Print(Pipeline),
+    Print(TemplatePipeline),
     If(Branch),
     With(Branch),
     Range(Branch),
     /// A template call: the byte offset of the name, the name and the argument.
-    Template(usize, Box<str>, Option<Pipeline>),
+    Template(usize, Box<str>, Option<TemplatePipeline>),
     Break,
     Continue,
 }
@@ -73,23 +73,23 @@ pub(super) enum Node {
 /// The pipeline, body and `else` branch of an `if`, `with` or `range`.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Branch {
-    pub pipeline: Pipeline,
-    pub body: Vec<Node>,
-    pub otherwise: Vec<Node>,
+    pub pipeline: TemplatePipeline,
+    pub body: Vec<TemplateNode>,
+    pub otherwise: Vec<TemplateNode>,
 }
 
 /// A parsed template and the named templates that it defines.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct ParsedTemplate {
-    pub root: Vec<Node>,
-    pub defined: BTreeMap<Box<str>, Arc<Vec<Node>>>,
+    pub root: Vec<TemplateNode>,
+    pub defined: BTreeMap<Box<str>, Arc<Vec<TemplateNode>>>,
 }
 
 fn fields(f: &mut fmt::Formatter<'_>, fields: &[Box<str>]) -> fmt::Result {
     fields.iter().try_for_each(|field| write!(f, ".{field}"))
 }
 
-impl fmt::Display for Expr {
+impl fmt::Display for TemplateExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             TemplateExprKind::Dot => f.write_str("."),
@@ -113,7 +113,7 @@ impl fmt::Display for Expr {
     }
 }
 
-impl fmt::Display for Command {
+impl fmt::Display for TemplateCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, word) in self.operands.iter().enumerate() {
             write!(f, "{}{word}", if i == 0 { "" } else { " " })?;
@@ -122,7 +122,7 @@ impl fmt::Display for Command {
     }
 }
 
-impl fmt::Display for Pipeline {
+impl fmt::Display for TemplatePipeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.variables.is_empty() {
             write!(f, "{} {} ", self.variables.join(", "), if self.assigns { "=" } else { ":=" })?;
@@ -135,7 +135,7 @@ impl fmt::Display for Pipeline {
 }
 
 /// Displays a template call as source text.
-pub(super) struct TemplateCallDisplay<'a>(pub &'a str, pub Option<&'a Pipeline>);
+pub(super) struct TemplateCallDisplay<'a>(pub &'a str, pub Option<&'a TemplatePipeline>);
 
 impl fmt::Display for TemplateCallDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

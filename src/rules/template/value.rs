@@ -9,7 +9,7 @@ use std::sync::Arc;
 pub(crate) type Strings = Arc<BTreeMap<String, String>>;
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Value {
+pub enum TemplateValue {
     /// An absent list or map element, printed as `<no value>`.
     Missing,
     Nil,
@@ -20,12 +20,12 @@ pub enum Value {
     Text(Arc<str>),
     Strings(Strings),
     /// The map built by the `args` function.
-    Arguments(Arc<BTreeMap<String, Value>>),
-    List(Arc<Vec<Value>>),
+    Arguments(Arc<BTreeMap<String, TemplateValue>>),
+    List(Arc<Vec<TemplateValue>>),
     /// The result of a query.
-    Samples(Arc<Vec<Arc<Sample>>>),
+    Samples(Arc<Vec<Arc<TemplateSample>>>),
     /// One sample of a query result.
-    Sample(Arc<Sample>),
+    Sample(Arc<TemplateSample>),
     /// The root data of a template.
     Data(Arc<Data>),
     /// A native histogram, as text.
@@ -38,11 +38,11 @@ pub enum Value {
 
 /// A sample of a query's result.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Sample {
+pub struct TemplateSample {
     /// Includes `__name__`.
     pub labels: Strings,
     /// A float or a histogram.
-    pub value: Value,
+    pub value: TemplateValue,
 }
 
 /// The data passed to an alert's templates.
@@ -53,13 +53,13 @@ pub struct Data {
     pub external_labels: Strings,
     pub external_url: Arc<str>,
     /// The value of the result.
-    pub value: Value,
+    pub value: TemplateValue,
 }
 
 const DATA_TYPE_NAME: &str =
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }";
 
-impl Value {
+impl TemplateValue {
     pub fn text(text: impl Into<Arc<str>>) -> Self {
         Self::Text(text.into())
     }
@@ -108,12 +108,12 @@ pub(super) const MAX_TEXT_BYTES: usize = 16 << 20;
 /// Deepest nesting of values. Printing and dropping them recurses.
 const MAX_NESTING: usize = 100;
 
-impl Value {
+impl TemplateValue {
     /// Approximate size in bytes, with shared values counted at every use; `None` if it is nested too deeply.
     pub(super) fn size(&self, depth: usize) -> Option<usize> {
         let of_strings = |map: &Strings| map.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         let of_inner = |value: &Self| value.size(depth + 1);
-        let of_sample = |sample: &Arc<Sample>| Some(of_strings(&sample.labels) + of_inner(&sample.value)?);
+        let of_sample = |sample: &Arc<TemplateSample>| Some(of_strings(&sample.labels) + of_inner(&sample.value)?);
         let content = match self {
             _ if depth > MAX_NESTING => None,
             Self::Text(text) | Self::Histogram(text) => Some(text.len()),

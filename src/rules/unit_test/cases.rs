@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::super::yaml::{self, Node, YamlDecoder};
+use super::super::yaml::{self, YamlDecoder, YamlNode};
 use crate::model::Labels;
 use crate::promql::parse_metric;
 use crate::promql::series_values::{Written, parse_values};
@@ -86,7 +86,7 @@ pub(crate) fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String
     first_error.map_or(Ok(TestFile { rule_files, interval_ms, order, is_fuzzy, tests }), Err)
 }
 
-fn test(decoder: &mut YamlDecoder, node: &Node, interval_ms: i64, first_error: &mut Option<String>) -> Test {
+fn test(decoder: &mut YamlDecoder, node: &YamlNode, interval_ms: i64, first_error: &mut Option<String>) -> Test {
     const FIELDS: [&str; 8] = [
         "interval",
         "input_series",
@@ -134,7 +134,7 @@ fn timestamp(text: &str) -> Option<i64> {
     seconds.or_else(|| text.parse::<jiff::Timestamp>().ok().map(|time| time.as_millisecond()))
 }
 
-fn alert_case(decoder: &mut YamlDecoder, node: &Node, first_error: &mut Option<String>) -> AlertCase {
+fn alert_case(decoder: &mut YamlDecoder, node: &YamlNode, first_error: &mut Option<String>) -> AlertCase {
     let fields = decoder.fields(node, "main.alertTestCase", &["eval_time", "alertname", "exp_alerts"]);
     let (at_ms, name) = (decoder.duration(fields.get("eval_time")).unwrap_or(0), decoder.text(fields.get("alertname")));
     if name.is_empty() {
@@ -149,9 +149,9 @@ fn alert_case(decoder: &mut YamlDecoder, node: &Node, first_error: &mut Option<S
     AlertCase { at_ms, name, expected: expected.collect() }
 }
 
-fn query_case(decoder: &mut YamlDecoder, node: &Node) -> QueryCase {
+fn query_case(decoder: &mut YamlDecoder, node: &YamlNode) -> QueryCase {
     let fields = decoder.fields(node, "main.promqlTestCase", &["expr", "eval_time", "exp_samples"]);
-    let expected = decoder.list(fields.get("exp_samples"), "[]main.sample").iter().map(|node: &Arc<Node>| {
+    let expected = decoder.list(fields.get("exp_samples"), "[]main.sample").iter().map(|node: &Arc<YamlNode>| {
         let fields = decoder.fields(node, "main.sample", &["labels", "value", "histogram"]);
         let (labels, value) = (decoder.text(fields.get("labels")), decoder.float(fields.get("value")));
         (labels, value, decoder.text(fields.get("histogram")))

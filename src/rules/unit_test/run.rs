@@ -12,7 +12,7 @@ use futures::executor::block_on;
 
 use super::super::alert::{AlertState, Alerts, advance, alert_series};
 use super::super::compiled::{CompiledRule, TemplateEnv};
-use super::super::file::Group;
+use super::super::file::GroupSpec;
 use super::super::result::{RuleSample, rule_samples, to_template_result};
 use super::super::template::{NeedsQuery, TemplateQueryResults, string_map};
 use super::cases::{AlertCase, QueryCase, Test, TestFile, parse_labels, parse_series};
@@ -53,7 +53,7 @@ struct TestRun<'a> {
 }
 
 /// Runs one test against the rule groups, and returns its failure messages.
-pub(crate) fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOptions) -> Vec<String> {
+pub(crate) fn run(file: &TestFile, test: &Test, groups: &[GroupSpec], options: RunOptions) -> Vec<String> {
     match prepare(file, test, groups, options) {
         Ok((mut run, mut rules)) => run.all(file, &mut rules),
         Err(reason) => vec![reason],
@@ -63,7 +63,7 @@ pub(crate) fn run(file: &TestFile, test: &Test, groups: &[Group], options: RunOp
 fn prepare<'a>(
     file: &TestFile,
     test: &'a Test,
-    groups: &[Group],
+    groups: &[GroupSpec],
     options: RunOptions,
 ) -> Result<(TestRun<'a>, Vec<RuleUnderTest>), String> {
     let mut seen = HashSet::new();
@@ -71,8 +71,8 @@ fn prepare<'a>(
         return Err(format!("group name repeated in evaluation order: {twice}"));
     }
     // Groups missing from the order have the same rank as the first listed group.
-    let rank = |group: &&Group| file.order.iter().position(|name| *name == group.name).unwrap_or(0);
-    let mut ordered: Vec<&Group> = groups.iter().collect();
+    let rank = |group: &&GroupSpec| file.order.iter().position(|name| *name == group.name).unwrap_or(0);
+    let mut ordered: Vec<&GroupSpec> = groups.iter().collect();
     ordered.sort_by_key(rank);
     let mut rules = Vec::new();
     for group in ordered {

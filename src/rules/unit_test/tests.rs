@@ -2,14 +2,14 @@
 
 use serde_json::Value as Json;
 
-use super::super::file::{self, FileOptions, Group};
+use super::super::file::{self, FileOptions, GroupSpec};
 use super::*;
 use crate::testkit::shared;
 
 /// Runs a test file, reading rule files with `load`. The error is the text printed below `FAILED`.
 fn verdict(text: &str, ignores_unknown: bool, load: impl Fn(&str) -> Option<String>) -> Result<(), String> {
     let tests = read(text, ignores_unknown)?;
-    let mut groups: Vec<Group> = Vec::new();
+    let mut groups: Vec<GroupSpec> = Vec::new();
     for name in &tests.rule_files {
         let Some(text) = load(name) else { continue };
         let options = FileOptions { ignores_unknown, ..FileOptions::default() };

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::document::{Node, YamlKind};
+use super::document::{YamlKind, YamlNode};
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
@@ -33,16 +33,16 @@ pub(crate) struct YamlDecoder {
 
 /// The fields of a mapping.
 #[derive(Debug, Default)]
-pub(crate) struct Fields<'a>(HashMap<&'a str, &'a Arc<Node>>);
+pub(crate) struct Fields<'a>(HashMap<&'a str, &'a Arc<YamlNode>>);
 
 impl<'a> Fields<'a> {
     /// Returns a field unless it is missing or null.
-    pub(crate) fn get(&self, name: &str) -> Option<&'a Arc<Node>> {
+    pub(crate) fn get(&self, name: &str) -> Option<&'a Arc<YamlNode>> {
         self.0.get(name).copied().filter(|node| !node.is_null())
     }
 
     /// Returns a field even if it is null.
-    pub(crate) fn get_including_null(&self, name: &str) -> Option<&'a Arc<Node>> {
+    pub(crate) fn get_including_null(&self, name: &str) -> Option<&'a Arc<YamlNode>> {
         self.0.get(name).copied()
     }
 }
@@ -72,7 +72,7 @@ impl YamlDecoder {
         self.nodes_read > MAX_NODES
     }
 
-    fn mismatch(&mut self, node: &Node, expected: &str) {
+    fn mismatch(&mut self, node: &YamlNode, expected: &str) {
         let value = match &node.kind {
             YamlKind::Scalar(text, _) if text.len() > MAX_QUOTED_BYTES => {
                 format!(" `{}...`", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES - 3)])
@@ -85,7 +85,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a mapping with the `known` fields. `kind` is the Go type name for error messages.
-    pub(crate) fn fields<'a>(&mut self, node: &'a Node, kind: &str, known: &[&str]) -> Fields<'a> {
+    pub(crate) fn fields<'a>(&mut self, node: &'a YamlNode, kind: &str, known: &[&str]) -> Fields<'a> {
         let YamlKind::Map(entries) = &node.kind else {
             if !node.is_null() {
                 self.mismatch(node, kind);
@@ -120,7 +120,7 @@ impl YamlDecoder {
         fields
     }
 
-    fn keys_are_unique(&mut self, entries: &[(Arc<Node>, Arc<Node>)]) -> bool {
+    fn keys_are_unique(&mut self, entries: &[(Arc<YamlNode>, Arc<YamlNode>)]) -> bool {
         let (mut seen, before) = (HashMap::new(), self.errors.len());
         for (key, _) in entries {
             let YamlKind::Scalar(name, _) = &key.kind else { continue };
@@ -133,7 +133,7 @@ impl YamlDecoder {
     }
 
     /// The items of a list.
-    pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<Node>>, kind: &str) -> &'a [Arc<Node>] {
+    pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<YamlNode>>, kind: &str) -> &'a [Arc<YamlNode>] {
         match node.map(|node| (node, &node.kind)) {
             None => &[],
             Some((_, YamlKind::List(items))) if self.is_exhausted(items.len()) => &[],
@@ -146,7 +146,7 @@ impl YamlDecoder {
     }
 
     /// Decodes any scalar, including a number, as a string.
-    pub(crate) fn text(&mut self, node: Option<&Arc<Node>>) -> String {
+    pub(crate) fn text(&mut self, node: Option<&Arc<YamlNode>>) -> String {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
             Some((node, YamlKind::Scalar(..))) if node.is_null() => String::new(),
@@ -160,7 +160,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a map of strings.
-    pub(crate) fn string_map(&mut self, node: Option<&Arc<Node>>) -> BTreeMap<String, String> {
+    pub(crate) fn string_map(&mut self, node: Option<&Arc<YamlNode>>) -> BTreeMap<String, String> {
         let Some(node) = node else { return BTreeMap::new() };
         let YamlKind::Map(entries) = &node.kind else {
             self.mismatch(node, "map[string]string");
@@ -187,7 +187,7 @@ impl YamlDecoder {
         string_map
     }
 
-    pub(crate) fn int(&mut self, node: Option<&Arc<Node>>) -> i64 {
+    pub(crate) fn int(&mut self, node: Option<&Arc<YamlNode>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
             YamlKind::Scalar(text, true) => text.replace('_', "").parse().ok(),
@@ -199,7 +199,7 @@ impl YamlDecoder {
         })
     }
 
-    pub(crate) fn float(&mut self, node: Option<&Arc<Node>>) -> f64 {
+    pub(crate) fn float(&mut self, node: Option<&Arc<YamlNode>>) -> f64 {
         let Some(node) = node else { return 0.0 };
         let number = match &node.kind {
             YamlKind::Scalar(text, true) => match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
@@ -216,7 +216,7 @@ impl YamlDecoder {
         })
     }
 
-    pub(crate) fn boolean(&mut self, node: Option<&Arc<Node>>) -> bool {
+    pub(crate) fn boolean(&mut self, node: Option<&Arc<YamlNode>>) -> bool {
         let Some(node) = node else { return false };
         match &node.kind {
             YamlKind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
@@ -228,7 +228,7 @@ impl YamlDecoder {
     }
 
     /// Decodes a duration in milliseconds. An invalid duration is fatal, as in Prometheus, but we add its position.
-    pub(crate) fn duration(&mut self, node: Option<&Arc<Node>>) -> Option<i64> {
+    pub(crate) fn duration(&mut self, node: Option<&Arc<YamlNode>>) -> Option<i64> {
         let (text, position) = (self.text(Some(node?)), node?.position);
         match parse_duration_ms(&text) {
             Ok(ms) => Some(ms),

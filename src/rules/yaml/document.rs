@@ -16,7 +16,7 @@ pub(crate) struct YamlPosition {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Node {
+pub(crate) struct YamlNode {
     /// The start of the node.
     pub position: YamlPosition,
     pub kind: YamlKind,
@@ -26,12 +26,12 @@ pub(crate) struct Node {
 pub(crate) enum YamlKind {
     /// The text, and whether it is unquoted. Only an unquoted scalar can be a number or null.
     Scalar(Box<str>, bool),
-    List(Vec<Arc<Node>>),
+    List(Vec<Arc<YamlNode>>),
     /// Keys and values in document order.
-    Map(Vec<(Arc<Node>, Arc<Node>)>),
+    Map(Vec<(Arc<YamlNode>, Arc<YamlNode>)>),
 }
 
-impl Node {
+impl YamlNode {
     /// The YAML tag of the node's type.
     pub(crate) fn tag(&self) -> &'static str {
         match &self.kind {
@@ -64,13 +64,13 @@ fn is_float(text: &str) -> bool {
 
 /// A list or mapping that is still being parsed.
 enum OpenCollection {
-    List(YamlPosition, usize, Vec<Arc<Node>>),
-    Map(YamlPosition, usize, Vec<(Arc<Node>, Arc<Node>)>, Option<Arc<Node>>),
+    List(YamlPosition, usize, Vec<Arc<YamlNode>>),
+    Map(YamlPosition, usize, Vec<(Arc<YamlNode>, Arc<YamlNode>)>, Option<Arc<YamlNode>>),
 }
 
 /// Parses the first document. Returns its root, or `None` if it is empty, and whether more documents follow.
-pub(crate) fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
-    let (mut open, mut anchors): (Vec<OpenCollection>, HashMap<usize, Arc<Node>>) = (Vec::new(), HashMap::new());
+pub(crate) fn parse(text: &str) -> Result<(Option<Arc<YamlNode>>, bool), String> {
+    let (mut open, mut anchors): (Vec<OpenCollection>, HashMap<usize, Arc<YamlNode>>) = (Vec::new(), HashMap::new());
     let (mut root, mut documents) = (None, 0);
     for next in Parser::new_from_str(text) {
         let (event, span) = next.map_err(|e| format!("yaml: line {}: {}", e.marker().line(), e.info()))?;
@@ -98,16 +98,16 @@ pub(crate) fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
             }
             Event::SequenceEnd | Event::MappingEnd => match open.pop() {
                 Some(OpenCollection::List(position, anchor, items)) => {
-                    (Arc::new(Node { position, kind: YamlKind::List(items) }), anchor)
+                    (Arc::new(YamlNode { position, kind: YamlKind::List(items) }), anchor)
                 }
                 Some(OpenCollection::Map(position, anchor, entries, _)) => {
-                    (Arc::new(Node { position, kind: YamlKind::Map(entries) }), anchor)
+                    (Arc::new(YamlNode { position, kind: YamlKind::Map(entries) }), anchor)
                 }
                 None => continue,
             },
             Event::Scalar(text, style, anchor, _) => {
                 let kind = YamlKind::Scalar(text.into(), style == ScalarStyle::Plain);
-                (Arc::new(Node { position, kind }), anchor)
+                (Arc::new(YamlNode { position, kind }), anchor)
             }
             Event::Alias(anchor) => match anchors.get(&anchor) {
                 Some(node) => (Arc::clone(node), 0),
@@ -128,7 +128,7 @@ pub(crate) fn parse(text: &str) -> Result<(Option<Arc<Node>>, bool), String> {
         }
     }
     // Input with only comments yields either a null document or no document.
-    Ok((root.filter(|node: &Arc<Node>| !node.is_null()), documents > 1))
+    Ok((root.filter(|node: &Arc<YamlNode>| !node.is_null()), documents > 1))
 }
 
 fn position_of(span: &Span) -> YamlPosition {

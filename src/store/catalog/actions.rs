@@ -72,7 +72,7 @@ pub struct FileStats {
 
 impl FileStats {
     /// Extracts the row count and the bounds of `metric` and `series_hash` from a block file.
-    pub fn of(file: &block::BlockFile) -> Self {
+    pub fn of(file: &block::EncodedFile) -> Self {
         let mut stats = Self { rows: file.rows, ..Self::default() };
         if let Some((first, last)) = &file.stats.metric {
             stats.min.insert("metric".into(), first.as_str().into());

@@ -13,7 +13,7 @@ use object_store::path::Path;
 
 use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove, parse_row_count};
 use super::foreign::ForeignCommit;
-use crate::block::{self, FileRef, Kind};
+use crate::block::{self, FileKind, FileRef};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
@@ -58,7 +58,7 @@ impl Block {
             what: format!("unknown kind of file {:?}", file.kind),
         };
         let file_ref = |file: &BlockFile| {
-            let kind = Kind::parse(&file.kind).ok_or_else(|| unknown(file))?;
+            let kind = FileKind::parse(&file.kind).ok_or_else(|| unknown(file))?;
             Ok(FileRef { kind, path: file.key.clone(), size: file.size })
         };
         self.files.iter().map(file_ref).collect()

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::error::{HasKind, Kind};
 use crate::model::{BlockName, Epoch, ShardId, TenantId, TimeRange};
-use crate::store::faulty::{Fault, FaultyStore, Op};
+use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 use crate::store::layout::{self, DataFile, DirEncoding, TableDir};
 use crate::store::metrics::Metrics;
 use crate::store::{Bucket, Error};
@@ -92,7 +92,8 @@ async fn a_version_is_written_once_despite_bucket_faults() {
         [Fault::LostResponse, Fault::Reject, Fault::FalseConflict, Fault::IgnoreCondition, Fault::NotImplemented];
     for fault in [Fault::None].into_iter().chain(faults) {
         let memory = Arc::new(InMemory::new());
-        let bucket = FaultyStore::over(memory.clone(), move |op, _| if op == Op::Create { fault } else { Fault::None });
+        let bucket =
+            FaultyStore::over(memory.clone(), move |op, _| if op == StoreOp::Create { fault } else { Fault::None });
         let first = write_version(&bucket, &Metrics::default(), &dir(), 0, &ours).await;
         let stored = bucket.get_if_exists(&layout::log_entry(&dir(), 0)).await.unwrap();
         match fault {

@@ -7,9 +7,9 @@
 
 use super::evaluator::Evaluator;
 use super::notes::{self, HistogramOperation};
-use super::running::{self, Sum};
+use super::running::{self, CompensatedSum};
 use super::unpacked::UnpackedHistogram;
-use super::value::{Sample, Samples, Series};
+use super::value::{Sample, StepSamples, StepSeries};
 use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Aggregate, AggregateOp, Expr, ExprId};
 use crate::promql::exec::error::Error;
@@ -23,8 +23,8 @@ pub(super) fn group_labels(aggregate: &Aggregate, labels: &Labels) -> Labels {
 }
 
 /// Returns each group with its members in series order.
-pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [Series]) -> Vec<(Labels, Vec<&'s Series>)> {
-    let mut out: Vec<(Labels, Vec<&Series>)> = Vec::new();
+pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [StepSeries]) -> Vec<(Labels, Vec<&'s StepSeries>)> {
+    let mut out: Vec<(Labels, Vec<&StepSeries>)> = Vec::new();
     for s in series {
         let labels = group_labels(aggregate, &s.labels);
         match out.iter_mut().find(|(known, _)| *known == labels) {
@@ -66,7 +66,7 @@ pub(super) enum SumContext {
 
 impl Evaluator<'_> {
     /// Evaluates an aggregation at each step.
-    pub(super) fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn aggregate(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let ast = self.ast;
         let Expr::Aggregate(aggregate) = ast.expr(id) else { return Err(Error::query("BUG: not an aggregation")) };
         if let Some(param) = aggregate.param {
@@ -80,20 +80,20 @@ impl Evaluator<'_> {
                 // Sum in label order, so that the operand's order cannot affect rounding.
                 members.sort_by(|a, b| a.labels.cmp(&b.labels));
             }
-            let mut samples = Samples::new();
+            let mut samples = StepSamples::new();
             for t in grid.iter() {
                 let found = self.aggregate_step(aggregate.op, span, &members, t);
                 samples.extend(found.map(|sample| (t, sample)));
             }
             let dropped = members.iter().any(|s| s.dropped);
             if !samples.is_empty() {
-                out.push(Series { labels, dropped, samples });
+                out.push(StepSeries { labels, dropped, samples });
             }
         }
         Ok(out)
     }
 
-    fn aggregate_step(&mut self, op: AggregateOp, span: Span, members: &[&Series], t: i64) -> Option<Sample> {
+    fn aggregate_step(&mut self, op: AggregateOp, span: Span, members: &[&StepSeries], t: i64) -> Option<Sample> {
         let mut present = GroupSamples { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
         for s in members {
             match s.samples.get(&t) {
@@ -215,7 +215,10 @@ fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
         AggregateOp::Max => extreme(|v, best| v > best),
         AggregateOp::Stdvar => variance(values),
         AggregateOp::Stddev => variance(values).sqrt(),
-        _ => values[1..].iter().fold(Sum { value: values[0], compensation: 0.0 }, |sum, v| sum.add(*v)).total(),
+        _ => values[1..]
+            .iter()
+            .fold(CompensatedSum { value: values[0], compensation: 0.0 }, |sum, v| sum.add(*v))
+            .total(),
     }
 }
 

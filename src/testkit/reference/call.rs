@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::data;
 use super::evaluator::Evaluator;
 use super::range_call::{absent, absent_labels};
-use super::value::{self, Element, Sample, Samples, Series, Value};
+use super::value::{self, Element, ReferenceValue, Sample, StepSamples, StepSeries};
 use super::{float_math, native, notes};
 use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Call, Expr, ExprId, VectorSelector};
@@ -19,19 +19,19 @@ use crate::promql::signature::FunctionName;
 use crate::promql::value_type::ValueType;
 
 impl Evaluator<'_> {
-    pub(super) fn call(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
+    pub(super) fn call(&mut self, id: ExprId, grid: StepGrid) -> Result<ReferenceValue, Error> {
         use FunctionName as F;
         let ast = self.ast;
         let Expr::Call(call) = ast.expr(id) else { return Err(Error::query("BUG: not a call")) };
         let function = call.function.id;
         if call.args.iter().any(|arg| ast.value_type(*arg) == ValueType::Matrix) {
-            return Ok(Value::Vector(self.range_call(call, grid)?));
+            return Ok(ReferenceValue::Vector(self.range_call(call, grid)?));
         }
         if let Some(number) = self.query_function(function, grid) {
-            return Ok(Value::Scalar(number));
+            return Ok(ReferenceValue::Scalar(number));
         }
         let series = match function {
-            F::Scalar => return Ok(Value::Scalar(only_float(&self.vector(call.args[0], grid)?, grid))),
+            F::Scalar => return Ok(ReferenceValue::Scalar(only_float(&self.vector(call.args[0], grid)?, grid))),
             F::MinOf | F::MaxOf => return self.extreme_of(call, grid),
             F::Vector => {
                 let steps = self.scalar(call.args[0], grid)?;
@@ -61,7 +61,7 @@ impl Evaluator<'_> {
             },
             _ => self.float_function(call, grid)?,
         };
-        Ok(Value::Vector(series))
+        Ok(ReferenceValue::Vector(series))
     }
 
     /// Evaluates functions that depend only on the step or the query's time range.
@@ -80,19 +80,19 @@ impl Evaluator<'_> {
         }
     }
 
-    fn extreme_of(&mut self, call: &Call, grid: StepGrid) -> Result<Value, Error> {
+    fn extreme_of(&mut self, call: &Call, grid: StepGrid) -> Result<ReferenceValue, Error> {
         let (a, b) = (self.scalar(call.args[0], grid)?, self.scalar(call.args[1], grid)?);
         let f = if call.function.id == FunctionName::MaxOf { float_math::max } else { float_math::min };
-        Ok(Value::Scalar(a.into_iter().zip(b.into_values()).map(|((t, a), b)| (t, f(a, b))).collect()))
+        Ok(ReferenceValue::Scalar(a.into_iter().zip(b.into_values()).map(|((t, a), b)| (t, f(a, b))).collect()))
     }
 
     /// Maps each sample of a vector through `f` and drops the metric name.
     pub(super) fn map_samples(
         &self,
-        input: &[Series],
+        input: &[StepSeries],
         grid: StepGrid,
         f: impl Fn(i64, &Sample) -> Option<f64>,
-    ) -> Result<Vec<Series>, Error> {
+    ) -> Result<Vec<StepSeries>, Error> {
         let mut steps = Vec::new();
         for t in grid.iter() {
             let mut out = Vec::new();
@@ -106,7 +106,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    fn float_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn float_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let input = self.vector(call.args[0], grid)?;
         let mut params = Vec::new();
         for id in &call.args[1..] {
@@ -128,7 +128,7 @@ impl Evaluator<'_> {
     }
 
     /// Maps each native histogram to a number. Immediate name removal keeps the type and unit labels here.
-    fn histogram_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn histogram_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let f: fn(&Histogram) -> f64 = match call.function.id {
             FunctionName::HistogramCount => |h| h.count,
             FunctionName::HistogramSum => |h| h.sum,
@@ -156,7 +156,7 @@ impl Evaluator<'_> {
 
     /// `timestamp` returns the sample's time for a selector and the step's time otherwise. Computed samples have no
     /// start timestamp.
-    fn timestamps(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn timestamps(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let is_start = call.function.id == FunctionName::StartTimestamp;
         let ast = self.ast;
         if let Expr::Vector(vs) = ast.expr(ast.unwrap_parens(call.args[0]))
@@ -168,7 +168,7 @@ impl Evaluator<'_> {
         self.map_samples(&input, grid, |t, _| (!is_start).then_some(t as f64 / 1000.0))
     }
 
-    fn stored_timestamps(&self, vs: &VectorSelector, is_start: bool, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn stored_timestamps(&self, vs: &VectorSelector, is_start: bool, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         if is_start && !self.options.use_start_timestamps {
             return Ok(Vec::new());
         }
@@ -202,7 +202,7 @@ fn clamped(v: f64, min: f64, max: f64) -> Option<f64> {
 }
 
 /// `scalar(v)`: the only float, or NaN.
-fn only_float(series: &[Series], grid: StepGrid) -> BTreeMap<i64, f64> {
+fn only_float(series: &[StepSeries], grid: StepGrid) -> BTreeMap<i64, f64> {
     let at = |t: i64| {
         let floats = series.iter().filter_map(|s| match s.samples.get(&t) {
             Some(Sample::Float(v)) => Some(*v),
@@ -217,6 +217,6 @@ fn only_float(series: &[Series], grid: StepGrid) -> BTreeMap<i64, f64> {
 }
 
 /// A vector of one series without labels.
-fn unlabelled(samples: Samples) -> Vec<Series> {
-    vec![Series { labels: Labels::empty(), dropped: false, samples }]
+fn unlabelled(samples: StepSamples) -> Vec<StepSeries> {
+    vec![StepSeries { labels: Labels::empty(), dropped: false, samples }]
 }

@@ -6,7 +6,7 @@
 //! *Not here:* the arithmetic for native histograms (`native`).
 
 use super::evaluator::Evaluator;
-use super::value::{self, Element, Sample, Series};
+use super::value::{self, Element, Sample, StepSeries};
 use super::{native, notes};
 use crate::model::{Histogram, Labels, StepGrid};
 use crate::promql::annotations::ForcedMonotonicity;
@@ -17,21 +17,21 @@ use crate::promql::signature::FunctionName;
 
 /// A classic bucket: upper bound and cumulative count.
 #[derive(Debug, Clone, Copy)]
-struct Bucket {
+struct CumulativeBucket {
     upper: f64,
     count: f64,
 }
 
 /// The histograms of a vector at one step.
 #[derive(Default)]
-struct Histograms {
+struct StepHistograms {
     native: Vec<(Labels, std::sync::Arc<Histogram>)>,
-    classic: Vec<(Labels, Vec<Bucket>)>,
+    classic: Vec<(Labels, Vec<CumulativeBucket>)>,
 }
 
 impl Evaluator<'_> {
     /// `histogram_quantile(q, v)` and `histogram_quantiles(v, label, q, …)`.
-    pub(super) fn histogram_quantiles(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn histogram_quantiles(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let several = call.function.id == FunctionName::HistogramQuantiles;
         let (vector, first) = if several { (call.args[0], 2) } else { (call.args[1], 0) };
         let last = if several { call.args.len() } else { 1 };
@@ -77,7 +77,7 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    fn quantiles_of(&mut self, of: &Histograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
+    fn quantiles_of(&mut self, of: &StepHistograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
         for (labels, h) in &of.native {
             let (v, note) = native::quantile(q, h, self.annotation_metric(labels));
@@ -97,7 +97,7 @@ impl Evaluator<'_> {
     }
 
     /// `histogram_fraction(lower, upper, v)`.
-    pub(super) fn histogram_fraction(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn histogram_fraction(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let (lower, upper) = (self.scalar(call.args[0], grid)?, self.scalar(call.args[1], grid)?);
         let input = self.vector(call.args[2], grid)?;
         let span = self.ast.span(self.ast.unwrap_parens(call.args[2]));
@@ -129,8 +129,8 @@ impl Evaluator<'_> {
         if self.options.delayed_name_removal { labels.metric() } else { "" }
     }
 
-    fn histograms(&mut self, elements: Vec<Element>, span: Span) -> Histograms {
-        let mut out = Histograms::default();
+    fn histograms(&mut self, elements: Vec<Element>, span: Span) -> StepHistograms {
+        let mut out = StepHistograms::default();
         for Element { labels, sample, .. } in elements {
             let count = match sample {
                 Sample::Histogram(h) => {
@@ -144,7 +144,7 @@ impl Evaluator<'_> {
                 self.notes.warning(span, notes::bad_bucket_label(le, self.annotation_metric(&labels)));
                 continue;
             };
-            let bucket = Bucket { upper, count };
+            let bucket = CumulativeBucket { upper, count };
             let labels = labels.to_builder().remove("le").build();
             match out.classic.iter_mut().find(|(known, _)| *known == labels) {
                 Some((_, buckets)) => buckets.push(bucket),
@@ -163,9 +163,9 @@ impl Evaluator<'_> {
 }
 
 /// Sorts buckets and merges those with equal bounds. Returns `None` without a `+Inf` bucket.
-fn complete(mut buckets: Vec<Bucket>) -> Option<Vec<Bucket>> {
+fn complete(mut buckets: Vec<CumulativeBucket>) -> Option<Vec<CumulativeBucket>> {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(std::cmp::Ordering::Equal));
-    let mut out: Vec<Bucket> = Vec::new();
+    let mut out: Vec<CumulativeBucket> = Vec::new();
     for b in buckets {
         match out.last_mut() {
             Some(last) if last.upper == b.upper => last.count += b.count,
@@ -188,7 +188,7 @@ fn nearly_equal(a: f64, b: f64) -> bool {
 type MonotonicityFix = ((f64, f64), f64);
 
 /// Raises each count to at least its predecessor. Rounding differences are not reported.
-fn force_monotonicity(buckets: &mut [Bucket]) -> Option<MonotonicityFix> {
+fn force_monotonicity(buckets: &mut [CumulativeBucket]) -> Option<MonotonicityFix> {
     let mut before = buckets[0].count;
     let mut forced: Option<MonotonicityFix> = None;
     for b in &mut buckets[1..] {
@@ -208,7 +208,7 @@ fn force_monotonicity(buckets: &mut [Bucket]) -> Option<MonotonicityFix> {
     forced
 }
 
-fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<MonotonicityFix>) {
+fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<MonotonicityFix>) {
     if q.is_nan() {
         return (f64::NAN, None);
     }
@@ -239,7 +239,7 @@ fn classic_quantile(q: f64, buckets: Vec<Bucket>) -> (f64, Option<MonotonicityFi
     (v, forced)
 }
 
-fn classic_fraction(lower: f64, upper: f64, buckets: Vec<Bucket>) -> f64 {
+fn classic_fraction(lower: f64, upper: f64, buckets: Vec<CumulativeBucket>) -> f64 {
     let Some(buckets) = complete(buckets) else { return f64::NAN };
     let count = buckets[buckets.len() - 1].count;
     if count == 0.0 || lower.is_nan() || upper.is_nan() {
@@ -253,7 +253,7 @@ fn classic_fraction(lower: f64, upper: f64, buckets: Vec<Bucket>) -> f64 {
 }
 
 /// How many observations lie below a value; `None` where it is above all buckets.
-fn classic_rank(v: f64, buckets: &[Bucket]) -> Option<f64> {
+fn classic_rank(v: f64, buckets: &[CumulativeBucket]) -> Option<f64> {
     let mut rank = 0.0;
     let mut from = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
     for b in buckets {

@@ -13,14 +13,14 @@ use crate::model::{Columns, Histogram, Labels, Matcher, ResetHint};
 use crate::promql::memory::MemorySource;
 
 #[derive(Debug, Clone)]
-pub(super) struct Point {
+pub(super) struct TimedSample {
     pub t: i64,
     /// The start timestamp, or 0 if unknown.
     pub start: i64,
     pub sample: Sample,
 }
 
-impl Point {
+impl TimedSample {
     fn is_stale(&self) -> bool {
         match &self.sample {
             Sample::Float(v) => crate::model::is_stale(*v),
@@ -45,7 +45,7 @@ pub(super) struct HistogramPoint {
 
 /// The samples that a range selector selects from one series at one step.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Window {
+pub(super) struct WindowSamples {
     /// The left edge, exclusive.
     pub start: i64,
     /// The right edge, inclusive.
@@ -54,9 +54,9 @@ pub(super) struct Window {
     pub histograms: Vec<HistogramPoint>,
 }
 
-impl Window {
+impl WindowSamples {
     /// The samples in `(start - before, end + after]`.
-    pub(super) fn of(points: &[Point], start: i64, end: i64, (before, after): (i64, i64)) -> Self {
+    pub(super) fn of(points: &[TimedSample], start: i64, end: i64, (before, after): (i64, i64)) -> Self {
         let mut window = Self { start, end, ..Self::default() };
         for p in points.iter().filter(|p| p.t > start - before && p.t <= end + after && !p.is_stale()) {
             match &p.sample {
@@ -70,11 +70,11 @@ impl Window {
     }
 
     /// All samples in order of time.
-    pub(super) fn points(&self) -> Vec<Point> {
-        let floats = self.floats.iter().map(|p| Point { t: p.t, start: p.start, sample: Sample::Float(p.v) });
+    pub(super) fn points(&self) -> Vec<TimedSample> {
+        let floats = self.floats.iter().map(|p| TimedSample { t: p.t, start: p.start, sample: Sample::Float(p.v) });
         let histogram = |p: &HistogramPoint| Sample::Histogram(Arc::clone(&p.h));
-        let histograms = self.histograms.iter().map(|p| Point { t: p.t, start: p.start, sample: histogram(p) });
-        let mut all: Vec<Point> = floats.chain(histograms).collect();
+        let histograms = self.histograms.iter().map(|p| TimedSample { t: p.t, start: p.start, sample: histogram(p) });
+        let mut all: Vec<TimedSample> = floats.chain(histograms).collect();
         all.sort_by_key(|p| p.t);
         all
     }
@@ -90,14 +90,14 @@ impl Window {
 }
 
 /// Returns the matching series in label order, with all their samples.
-pub(super) fn select(data: &MemorySource, matchers: &[Matcher]) -> Vec<(Labels, Vec<Point>)> {
+pub(super) fn select(data: &MemorySource, matchers: &[Matcher]) -> Vec<(Labels, Vec<TimedSample>)> {
     let wanted = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(&m.name)));
     let found = data.iter().filter(|(labels, _)| wanted(labels));
     found.map(|(labels, columns)| (labels.clone(), points_of(columns))).collect()
 }
 
-fn points_of(columns: &Columns) -> Vec<Point> {
-    let point = |i: usize| Point {
+fn points_of(columns: &Columns) -> Vec<TimedSample> {
+    let point = |i: usize| TimedSample {
         t: columns.timestamps[i],
         start: columns.start(i),
         sample: match columns.histogram(i) {
@@ -110,7 +110,7 @@ fn points_of(columns: &Columns) -> Vec<Point> {
 
 /// Reduces histograms to schema, count and sum, as for queries that need no buckets. Unknown reset hints are resolved
 /// first, by comparing each histogram with its predecessor.
-pub(super) fn without_buckets(points: &[Point]) -> Vec<Point> {
+pub(super) fn without_buckets(points: &[TimedSample]) -> Vec<TimedSample> {
     let mut out = points.to_vec();
     for i in 0..points.len() {
         let Sample::Histogram(h) = &points[i].sample else { continue };
@@ -129,6 +129,6 @@ pub(super) fn without_buckets(points: &[Point]) -> Vec<Point> {
 }
 
 /// The newest sample at `t` that is not older than the lookback.
-pub(super) fn newest(points: &[Point], t: i64, lookback: i64) -> Option<&Point> {
+pub(super) fn newest(points: &[TimedSample], t: i64, lookback: i64) -> Option<&TimedSample> {
     points.iter().rfind(|p| p.t <= t).filter(|p| p.t > t - lookback && !p.is_stale())
 }

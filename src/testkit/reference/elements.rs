@@ -12,7 +12,7 @@ use super::native;
 use super::notes::{self, HistogramOperation};
 use super::trim::trimmed;
 use super::unpacked::UnpackedHistogram;
-use super::value::{self, Sample, Series};
+use super::value::{self, Sample, StepSeries};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::ast::{Binary, BinaryOp};
 use crate::promql::exec::error::Error;
@@ -142,10 +142,10 @@ impl Evaluator<'_> {
         &mut self,
         binary: &Binary,
         span: Span,
-        vector: &[Series],
+        vector: &[StepSeries],
         scalar: &BTreeMap<i64, f64>,
         scalar_is_left: bool,
-    ) -> Result<Vec<Series>, Error> {
+    ) -> Result<Vec<StepSeries>, Error> {
         let mut steps = Vec::new();
         for (t, number) in scalar {
             let number = Sample::Float(*number);

@@ -7,10 +7,10 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::data::{self, Point, Window};
+use super::data::{self, TimedSample, WindowSamples};
 use super::elements::float_operator;
 use super::float_math;
-use super::value::{self, Element, Sample, Samples, Series, Value};
+use super::value::{self, Element, ReferenceValue, Sample, StepSamples, StepSeries};
 use crate::model::{Labels, StepGrid};
 use crate::promql::annotations::Annotations;
 use crate::promql::ast::{Ast, At, Binary, BinaryOp, Expr, ExprId, MatrixSelector, Shift, Subquery, VectorSelector};
@@ -62,7 +62,7 @@ pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: 
 pub(super) struct RangeSource {
     pub labels: Labels,
     pub dropped: bool,
-    pub points: Vec<Point>,
+    pub points: Vec<TimedSample>,
 }
 
 /// Whether an expression is step-invariant because `@` pins all its selectors.
@@ -83,7 +83,7 @@ fn reads_buckets(op: BinaryOp) -> bool {
 
 impl Evaluator<'_> {
     /// Evaluates an expression at each step of `grid`. An expression pinned by `@` is evaluated once and repeated.
-    pub(super) fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
+    pub(super) fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<ReferenceValue, Error> {
         if grid.start < grid.end && is_pinned(self.ast, id) {
             let once = self.eval_steps(id, StepGrid { end: grid.start, ..grid })?;
             return Ok(value::repeated(once, grid));
@@ -91,29 +91,29 @@ impl Evaluator<'_> {
         self.eval_steps(id, grid)
     }
 
-    fn eval_steps(&mut self, id: ExprId, grid: StepGrid) -> Result<Value, Error> {
+    fn eval_steps(&mut self, id: ExprId, grid: StepGrid) -> Result<ReferenceValue, Error> {
         let ast = self.ast;
         match ast.expr(id) {
-            Expr::Number { value, .. } => Ok(Value::Scalar(grid.iter().map(|t| (t, *value)).collect())),
-            Expr::String(bytes) => Ok(Value::Text(bytes.clone())),
+            Expr::Number { value, .. } => Ok(ReferenceValue::Scalar(grid.iter().map(|t| (t, *value)).collect())),
+            Expr::String(bytes) => Ok(ReferenceValue::Text(bytes.clone())),
             Expr::Paren(inner) => self.eval(*inner, grid),
             Expr::Unary { negative, expr } => {
                 let value = self.eval(*expr, grid)?;
                 if *negative { self.negate(value) } else { Ok(value) }
             }
-            Expr::Vector(vs) => Ok(Value::Vector(self.instant_vector(vs, ast.span(id), grid)?)),
-            Expr::Matrix(_) | Expr::Subquery(_) => Ok(Value::Matrix(self.range_vector_result(id, grid)?)),
+            Expr::Vector(vs) => Ok(ReferenceValue::Vector(self.instant_vector(vs, ast.span(id), grid)?)),
+            Expr::Matrix(_) | Expr::Subquery(_) => Ok(ReferenceValue::Matrix(self.range_vector_result(id, grid)?)),
             Expr::Binary(binary) => self.binary(binary, ast.span(id), grid),
-            Expr::Aggregate(_) => Ok(Value::Vector(self.aggregate(id, grid)?)),
+            Expr::Aggregate(_) => Ok(ReferenceValue::Vector(self.aggregate(id, grid)?)),
             Expr::Call(_) => self.call(id, grid),
             Expr::Duration(_) => Err(Error::query("BUG: a duration is not an operand")),
         }
     }
 
     /// Evaluates an operand that must be an instant vector.
-    pub(super) fn vector(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn vector(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         match self.eval(id, grid)? {
-            Value::Vector(series) => Ok(series),
+            ReferenceValue::Vector(series) => Ok(series),
             _ => Err(Error::query("BUG: an operand is not an instant vector")),
         }
     }
@@ -121,7 +121,7 @@ impl Evaluator<'_> {
     /// Evaluates an operand that must be a scalar.
     pub(super) fn scalar(&mut self, id: ExprId, grid: StepGrid) -> Result<BTreeMap<i64, f64>, Error> {
         match self.eval(id, grid)? {
-            Value::Scalar(steps) => Ok(steps),
+            ReferenceValue::Scalar(steps) => Ok(steps),
             _ => Err(Error::query("BUG: an operand is not a scalar")),
         }
     }
@@ -129,7 +129,7 @@ impl Evaluator<'_> {
     /// Evaluates an operand that must be a string.
     pub(super) fn text(&mut self, id: ExprId, grid: StepGrid) -> Result<Box<[u8]>, Error> {
         match self.eval(id, grid)? {
-            Value::Text(bytes) => Ok(bytes),
+            ReferenceValue::Text(bytes) => Ok(bytes),
             _ => Err(Error::query("BUG: an operand is not a string")),
         }
     }
@@ -144,14 +144,16 @@ impl Evaluator<'_> {
     }
 
     /// Assembles per-step vectors into the result series of an operation.
-    pub(super) fn collect(&self, steps: Vec<(i64, Vec<Element>)>) -> Result<Vec<Series>, Error> {
+    pub(super) fn collect(&self, steps: Vec<(i64, Vec<Element>)>) -> Result<Vec<StepSeries>, Error> {
         value::collect(steps, !self.options.delayed_name_removal)
     }
 
-    fn negate(&self, value: Value) -> Result<Value, Error> {
+    fn negate(&self, value: ReferenceValue) -> Result<ReferenceValue, Error> {
         match value {
-            Value::Scalar(steps) => Ok(Value::Scalar(steps.into_iter().map(|(t, v)| (t, -v)).collect())),
-            Value::Vector(mut series) => {
+            ReferenceValue::Scalar(steps) => {
+                Ok(ReferenceValue::Scalar(steps.into_iter().map(|(t, v)| (t, -v)).collect()))
+            }
+            ReferenceValue::Vector(mut series) => {
                 for s in &mut series {
                     s.labels = self.drop_name(std::mem::take(&mut s.labels), &mut s.dropped);
                     for sample in s.samples.values_mut() {
@@ -164,28 +166,38 @@ impl Evaluator<'_> {
                 if !self.options.delayed_name_removal {
                     series = value::merge(series)?;
                 }
-                Ok(Value::Vector(series))
+                Ok(ReferenceValue::Vector(series))
             }
             _ => Err(Error::query("BUG: a negated operand is neither scalar nor instant vector")),
         }
     }
 
-    fn binary(&mut self, binary: &Binary, span: Span, grid: StepGrid) -> Result<Value, Error> {
+    fn binary(&mut self, binary: &Binary, span: Span, grid: StepGrid) -> Result<ReferenceValue, Error> {
         let (lhs, rhs) = (self.eval(binary.lhs, grid)?, self.eval(binary.rhs, grid)?);
         let series = match (lhs, rhs) {
-            (Value::Scalar(_), Value::Scalar(_)) if matches!(binary.op, BinaryOp::TrimUpper | BinaryOp::TrimLower) => {
+            (ReferenceValue::Scalar(_), ReferenceValue::Scalar(_))
+                if matches!(binary.op, BinaryOp::TrimUpper | BinaryOp::TrimLower) =>
+            {
                 return Err(Error::query(format!("operator \"{}\" not allowed for Scalar operations", binary.op)));
             }
-            (Value::Scalar(a), Value::Scalar(b)) => {
+            (ReferenceValue::Scalar(a), ReferenceValue::Scalar(b)) => {
                 let both = a.into_iter().zip(b.into_values());
-                return Ok(Value::Scalar(both.map(|((t, a), b)| (t, float_operator(binary.op, a, b))).collect()));
+                return Ok(ReferenceValue::Scalar(
+                    both.map(|((t, a), b)| (t, float_operator(binary.op, a, b))).collect(),
+                ));
             }
-            (Value::Vector(v), Value::Scalar(s)) => self.vector_and_scalar(binary, span, &v, &s, false)?,
-            (Value::Scalar(s), Value::Vector(v)) => self.vector_and_scalar(binary, span, &v, &s, true)?,
-            (Value::Vector(l), Value::Vector(r)) => self.vector_and_vector(binary, span, &l, &r, grid)?,
+            (ReferenceValue::Vector(v), ReferenceValue::Scalar(s)) => {
+                self.vector_and_scalar(binary, span, &v, &s, false)?
+            }
+            (ReferenceValue::Scalar(s), ReferenceValue::Vector(v)) => {
+                self.vector_and_scalar(binary, span, &v, &s, true)?
+            }
+            (ReferenceValue::Vector(l), ReferenceValue::Vector(r)) => {
+                self.vector_and_vector(binary, span, &l, &r, grid)?
+            }
             _ => return Err(Error::query("BUG: operands of a binary operator are neither scalar nor instant vector")),
         };
-        Ok(Value::Vector(series))
+        Ok(ReferenceValue::Vector(series))
     }
 
     /// Returns the time that a selector reads at step `t`, after `@` and `offset`.
@@ -199,13 +211,13 @@ impl Evaluator<'_> {
         t - shift.offset_ms
     }
 
-    fn instant_vector(&mut self, vs: &VectorSelector, span: Span, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn instant_vector(&mut self, vs: &VectorSelector, span: Span, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let mut out = Vec::new();
         for (labels, mut points) in data::select(self.data, &vs.matchers) {
             if self.without_buckets.contains(&span) {
                 points = data::without_buckets(&points);
             }
-            let mut samples = Samples::new();
+            let mut samples = StepSamples::new();
             for t in grid.iter() {
                 let seen = self.selector_time(&vs.shift, t);
                 let sample = if vs.smoothed {
@@ -216,7 +228,7 @@ impl Evaluator<'_> {
                 samples.extend(sample.map(|s| (t, s)));
             }
             if !samples.is_empty() {
-                out.push(Series { labels, dropped: false, samples });
+                out.push(StepSeries { labels, dropped: false, samples });
             }
         }
         Ok(out)
@@ -235,8 +247,8 @@ impl Evaluator<'_> {
     pub(super) fn subquery(&mut self, sub: &Subquery, grid: StepGrid) -> Result<Vec<RangeSource>, Error> {
         let series = self.vector(sub.expr, self.subquery_grid(sub, grid))?;
         let point =
-            |(t, sample): (i64, Sample)| Point { t, start: 0, sample: super::native::without_reset_hint(sample) };
-        let source = |s: Series| RangeSource {
+            |(t, sample): (i64, Sample)| TimedSample { t, start: 0, sample: super::native::without_reset_hint(sample) };
+        let source = |s: StepSeries| RangeSource {
             labels: s.labels,
             dropped: s.dropped,
             points: s.samples.into_iter().map(point).collect(),
@@ -267,7 +279,7 @@ impl Evaluator<'_> {
     }
 
     /// Evaluates a range vector as the result of an instant query.
-    fn range_vector_result(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn range_vector_result(&mut self, id: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let ast = self.ast;
         match ast.expr(id) {
             Expr::Subquery(sub) => self.vector(sub.expr, self.subquery_grid(sub, grid)),
@@ -288,9 +300,9 @@ impl Evaluator<'_> {
         vs: &VectorSelector,
         source: RangeSource,
         t: i64,
-    ) -> Result<Series, Error> {
+    ) -> Result<StepSeries, Error> {
         let end = self.selector_time(&vs.shift, t);
-        let mut window = Window::of(&source.points, end - ms.range_ms, end, self.reach(vs));
+        let mut window = WindowSamples::of(&source.points, end - ms.range_ms, end, self.reach(vs));
         if vs.anchored || vs.smoothed {
             if !window.histograms.is_empty() {
                 return Err(Error::query("smoothed and anchored modifiers do not work with native histograms"));
@@ -298,6 +310,6 @@ impl Evaluator<'_> {
             window.floats = super::extended::with_edges(&window, vs.smoothed);
         }
         let samples = window.points().into_iter().map(|p| (p.t, p.sample)).collect();
-        Ok(Series { labels: source.labels, dropped: false, samples })
+        Ok(StepSeries { labels: source.labels, dropped: false, samples })
     }
 }

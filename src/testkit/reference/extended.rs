@@ -6,7 +6,7 @@
 //!
 //! *Not here:* plain windows (`rate`).
 
-use super::data::{FloatPoint, HistogramPoint, Point, Window};
+use super::data::{FloatPoint, HistogramPoint, TimedSample, WindowSamples};
 use super::evaluator::Evaluator;
 use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
@@ -38,7 +38,7 @@ fn share_of(h: &Histogram, fraction: f64) -> Histogram {
 }
 
 /// Returns the indexes of the samples at or just beyond the window's edges; `None` if no sample applies.
-fn bracket(times: &[i64], window: &Window, smoothed: bool) -> Option<(usize, usize)> {
+fn bracket(times: &[i64], window: &WindowSamples, smoothed: bool) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
     let first = times[..newest].iter().filter(|t| **t <= window.start).count().saturating_sub(1);
     let last = if smoothed { times[..newest].iter().filter(|t| **t < window.end).count() } else { newest };
@@ -50,7 +50,7 @@ fn bracket(times: &[i64], window: &Window, smoothed: bool) -> Option<(usize, usi
 /// Returns the float values at both edges of the window.
 fn edge_values(
     points: &[FloatPoint],
-    window: &Window,
+    window: &WindowSamples,
     (first, last): (usize, usize),
     smoothed: bool,
     is_counter: bool,
@@ -67,7 +67,7 @@ fn edge_values(
 }
 
 /// The samples of a window with one at each edge.
-pub(super) fn with_edges(window: &Window, smoothed: bool) -> Vec<FloatPoint> {
+pub(super) fn with_edges(window: &WindowSamples, smoothed: bool) -> Vec<FloatPoint> {
     let times: Vec<i64> = window.floats.iter().map(|p| p.t).collect();
     let Some(found) = bracket(&times, window, smoothed) else { return Vec::new() };
     let (left, right) = edge_values(&window.floats, window, found, smoothed, false);
@@ -236,12 +236,12 @@ impl Evaluator<'_> {
     pub(super) fn smoothed_sample(
         &mut self,
         metric: &str,
-        points: &[Point],
+        points: &[TimedSample],
         t: i64,
         span: Span,
     ) -> Result<Option<Sample>, Error> {
         let lookback = self.options.lookback;
-        let around = Window::of(points, t - lookback, t + lookback, (0, 0));
+        let around = WindowSamples::of(points, t - lookback, t + lookback, (0, 0));
         if around.is_mixed() {
             self.notes.warning(span, notes::floats_and_histograms(metric));
             return Ok(None);

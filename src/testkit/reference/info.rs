@@ -7,7 +7,7 @@
 
 use super::data;
 use super::evaluator::Evaluator;
-use super::value::{self, Element, Sample, Series};
+use super::value::{self, Element, Sample, StepSeries};
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, StepGrid};
 use crate::promql::ast::{Ast, Call, Expr, ExprId, Shift};
 use crate::promql::exec::error::Error;
@@ -27,7 +27,7 @@ fn target(labels: &Labels) -> Labels {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn info(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn info(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let ast = self.ast;
         let base = self.vector(call.args[0], grid)?;
         let selector = call.args.get(1).and_then(|id| ast.selector(ast.unwrap_parens(*id)));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::elements::{PairResult, changes_metric};
 use super::evaluator::Evaluator;
-use super::value::{self, Element, Sample, Series, is_metadata};
+use super::value::{self, Element, Sample, StepSeries, is_metadata};
 use crate::model::labels::{Quoted, is_legacy_label_name};
 use crate::model::{Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Binary, BinaryOp, Cardinality, Matching};
@@ -31,10 +31,10 @@ impl Evaluator<'_> {
         &mut self,
         binary: &Binary,
         span: Span,
-        lhs: &[Series],
-        rhs: &[Series],
+        lhs: &[StepSeries],
+        rhs: &[StepSeries],
         grid: StepGrid,
-    ) -> Result<Vec<Series>, Error> {
+    ) -> Result<Vec<StepSeries>, Error> {
         let matching = binary.matching.clone().unwrap_or_default();
         let mut steps = Vec::new();
         for t in grid.iter() {

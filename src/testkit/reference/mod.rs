@@ -48,7 +48,7 @@ use crate::promql::exec::result::{InstantSample, QueryResult, QueryStats, QueryV
 use crate::promql::exec::{EngineOptions, Times};
 use crate::promql::memory::MemorySource;
 use evaluator::Evaluator;
-use value::{Sample, Series, Value};
+use value::{ReferenceValue, Sample, StepSeries};
 
 #[derive(Debug, Clone, Default)]
 pub struct Reference {
@@ -79,12 +79,12 @@ impl Reference {
     }
 }
 
-fn instant_result(value: Value, t: i64) -> Result<QueryValue, Error> {
+fn instant_result(value: ReferenceValue, t: i64) -> Result<QueryValue, Error> {
     Ok(match value {
-        Value::Scalar(steps) => QueryValue::Scalar(t, steps.get(&t).copied().unwrap_or(f64::NAN)),
-        Value::Text(bytes) => QueryValue::String(t, bytes),
-        Value::Matrix(series) => QueryValue::Matrix(range_result(Value::Matrix(series))?),
-        Value::Vector(series) => {
+        ReferenceValue::Scalar(steps) => QueryValue::Scalar(t, steps.get(&t).copied().unwrap_or(f64::NAN)),
+        ReferenceValue::Text(bytes) => QueryValue::String(t, bytes),
+        ReferenceValue::Matrix(series) => QueryValue::Matrix(range_result(ReferenceValue::Matrix(series))?),
+        ReferenceValue::Vector(series) => {
             let mut out: Vec<InstantSample> = Vec::new();
             for (labels, samples) in series.into_iter().map(final_labels) {
                 let Some((_, sample)) = samples.into_iter().next() else { continue };
@@ -100,29 +100,29 @@ fn instant_result(value: Value, t: i64) -> Result<QueryValue, Error> {
 
 /// Returns the series in label order. Series that became equal through name removal are merged, provided that they
 /// never have a sample at the same time.
-fn range_result(value: Value) -> Result<Vec<RangeSeries>, Error> {
+fn range_result(value: ReferenceValue) -> Result<Vec<RangeSeries>, Error> {
     let series = match value {
-        Value::Scalar(steps) => {
+        ReferenceValue::Scalar(steps) => {
             let samples = steps.into_iter().map(|(t, v)| (t, Sample::Float(v))).collect();
-            vec![Series { labels: Labels::empty(), dropped: false, samples }]
+            vec![StepSeries { labels: Labels::empty(), dropped: false, samples }]
         }
-        Value::Vector(series) | Value::Matrix(series) => series,
-        Value::Text(_) => return Err(Error::query("BUG: a range query cannot return a string")),
+        ReferenceValue::Vector(series) | ReferenceValue::Matrix(series) => series,
+        ReferenceValue::Text(_) => return Err(Error::query("BUG: a range query cannot return a string")),
     };
     let named = series.into_iter().map(final_labels);
-    let merged = value::merge(named.map(|(labels, samples)| Series { labels, dropped: false, samples }).collect())?;
+    let merged = value::merge(named.map(|(labels, samples)| StepSeries { labels, dropped: false, samples }).collect())?;
     let mut out: Vec<RangeSeries> = merged.into_iter().map(range_series).collect();
     out.retain(|s| !s.floats.is_empty() || !s.histograms.is_empty());
     out.sort_by(|a, b| a.labels.cmp(&b.labels));
     Ok(out)
 }
 
-fn final_labels(series: Series) -> (Labels, value::Samples) {
+fn final_labels(series: StepSeries) -> (Labels, value::StepSamples) {
     let labels = if series.dropped { value::without_metadata(&series.labels) } else { series.labels };
     (labels, series.samples)
 }
 
-fn range_series(series: Series) -> RangeSeries {
+fn range_series(series: StepSeries) -> RangeSeries {
     let mut out = RangeSeries { labels: series.labels, ..RangeSeries::default() };
     for (t, sample) in series.samples {
         match sample {

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::notes;
-use super::running::Sum;
+use super::running::CompensatedSum;
 use super::value::Sample;
 use crate::model::buckets::{Bucket, buckets};
 use crate::model::{Histogram, ResetHint, Span};
@@ -190,7 +190,7 @@ fn rank_of(v: f64, all: &[Bucket], is_custom: bool) -> Option<f64> {
 /// The variance, with every observation taken to be in the middle of its bucket.
 pub(super) fn variance(h: &Histogram) -> f64 {
     let mean = h.sum / h.count;
-    let mut sum = Sum::default();
+    let mut sum = CompensatedSum::default();
     for b in all_buckets(h).iter().filter(|b| b.count != 0.0) {
         let middle = if h.is_custom() {
             (b.upper + b.lower) / 2.0

@@ -5,11 +5,11 @@
 //! *Not here:* rates (`rate`), slopes (`trend`).
 
 use super::aggregate::SumContext;
-use super::data::Window;
+use super::data::WindowSamples;
 use super::evaluator::Evaluator;
 use super::notes;
 use super::range_call::WindowCall;
-use super::running::{self, Sum};
+use super::running::{self, CompensatedSum};
 use super::value::Sample;
 use crate::model::Histogram;
 use crate::promql::signature::FunctionName;
@@ -57,11 +57,11 @@ impl Evaluator<'_> {
     }
 }
 
-fn of_floats(call: &WindowCall<'_>, window: &Window) -> f64 {
+fn of_floats(call: &WindowCall<'_>, window: &WindowSamples) -> f64 {
     use FunctionName as F;
     let values: Vec<f64> = window.floats.iter().map(|p| p.v).collect();
     match call.function {
-        F::SumOverTime => values.iter().fold(Sum::default(), |sum, v| sum.add(*v)).total(),
+        F::SumOverTime => values.iter().fold(CompensatedSum::default(), |sum, v| sum.add(*v)).total(),
         F::AvgOverTime => running::mean(&values),
         F::MinOverTime => extreme(window, |v, best| v < best).1,
         F::MaxOverTime => extreme(window, |v, best| v > best).1,
@@ -76,7 +76,7 @@ fn of_floats(call: &WindowCall<'_>, window: &Window) -> f64 {
 }
 
 /// Returns the time and value of the extreme sample; any value replaces NaN.
-fn extreme(window: &Window, better: fn(f64, f64) -> bool) -> (i64, f64) {
+fn extreme(window: &WindowSamples, better: fn(f64, f64) -> bool) -> (i64, f64) {
     let mut best = (window.floats[0].t, window.floats[0].v);
     for p in &window.floats {
         if better(p.v, best.1) || best.1.is_nan() {

@@ -5,10 +5,10 @@
 //!
 //! *Not here:* the individual functions (`over_time`, `rate`, `extended`, `trend`).
 
-use super::data::Window;
+use super::data::WindowSamples;
 use super::evaluator::{Evaluator, RangeSource};
 use super::notes;
-use super::value::{self, Sample, Samples, Series};
+use super::value::{self, Sample, StepSamples, StepSeries};
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, StepGrid};
 use crate::promql::ast::{Call, Expr, ExprId, Shift};
 use crate::promql::exec::error::Error;
@@ -18,7 +18,7 @@ use crate::promql::signature::FunctionName;
 /// A function called for one window of one series.
 pub(super) struct WindowCall<'a> {
     pub function: FunctionName,
-    pub window: &'a Window,
+    pub window: &'a WindowSamples,
     /// Values of the scalar arguments at the step.
     pub params: Vec<f64>,
     /// The window length in milliseconds.
@@ -47,7 +47,7 @@ struct RangeArgument {
 
 impl Evaluator<'_> {
     /// Evaluates a call of a range-vector function.
-    pub(super) fn range_call(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn range_call(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let (ast, function) = (self.ast, call.function.id);
         let is_range = |id: &ExprId| matches!(ast.expr(ast.unwrap_parens(*id)), Expr::Matrix(_) | Expr::Subquery(_));
         let at = call.args.iter().position(is_range).ok_or_else(|| Error::query("BUG: no range vector"))?;
@@ -60,10 +60,10 @@ impl Evaluator<'_> {
         let span = ast.span(ast.unwrap_parens(call.args[0]));
         let mut out = Vec::new();
         for source in &argument.sources {
-            let mut samples = Samples::new();
+            let mut samples = StepSamples::new();
             for t in grid.iter() {
                 let end = self.selector_time(&argument.shift, t);
-                let window = Window::of(&source.points, end - argument.range, end, argument.reach);
+                let window = WindowSamples::of(&source.points, end - argument.range, end, argument.reach);
                 if window.is_empty() {
                     continue;
                 }
@@ -122,16 +122,16 @@ impl Evaluator<'_> {
         }
     }
 
-    fn range_result(&self, function: FunctionName, source: &RangeSource, samples: Samples) -> Series {
+    fn range_result(&self, function: FunctionName, source: &RangeSource, samples: StepSamples) -> StepSeries {
         let (mut labels, mut dropped) = (source.labels.clone(), source.dropped);
         if dropped || !matches!(function, FunctionName::FirstOverTime | FunctionName::LastOverTime) {
             labels = self.drop_name(labels, &mut dropped);
         }
-        Series { labels, dropped, samples }
+        StepSeries { labels, dropped, samples }
     }
 
     /// Adds an info annotation if `rate` or `increase` reads a metric that is not named or declared as a counter.
-    fn note_maybe_no_counter(&mut self, function: FunctionName, labels: &Labels, samples: &Samples, span: Span) {
+    fn note_maybe_no_counter(&mut self, function: FunctionName, labels: &Labels, samples: &StepSamples, span: Span) {
         let metric = labels.metric();
         let is_rate = matches!(function, FunctionName::Rate | FunctionName::Increase);
         let has_float = samples.values().any(|s| matches!(s, Sample::Float(_)));
@@ -177,10 +177,10 @@ fn check_modifiers(function: FunctionName, name: &str, argument: &RangeArgument)
 }
 
 /// Returns one series with the value 1 at every step where no input series has a sample.
-pub(super) fn absent(series: &[Series], labels: Labels, grid: StepGrid) -> Vec<Series> {
+pub(super) fn absent(series: &[StepSeries], labels: Labels, grid: StepGrid) -> Vec<StepSeries> {
     let missing = |t: &i64| !series.iter().any(|s| s.samples.contains_key(t));
-    let samples: Samples = grid.iter().filter(missing).map(|t| (t, Sample::Float(1.0))).collect();
-    if samples.is_empty() { Vec::new() } else { vec![Series { labels, dropped: false, samples }] }
+    let samples: StepSamples = grid.iter().filter(missing).map(|t| (t, Sample::Float(1.0))).collect();
+    if samples.is_empty() { Vec::new() } else { vec![StepSeries { labels, dropped: false, samples }] }
 }
 
 /// Returns the labels fixed by equality matchers. A further matcher on the same label removes it.

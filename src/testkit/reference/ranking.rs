@@ -11,7 +11,7 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::aggregate::{group_labels, groups};
 use super::evaluator::Evaluator;
-use super::value::{self, Element, Sample, Samples, Series};
+use super::value::{self, Element, Sample, StepSamples, StepSeries};
 use super::{notes, running};
 use crate::model::labels::quote_bytes;
 use crate::model::number::{format_f, format_g};
@@ -28,7 +28,7 @@ impl Evaluator<'_> {
         param: ExprId,
         span: Span,
         grid: StepGrid,
-    ) -> Result<Vec<Series>, Error> {
+    ) -> Result<Vec<StepSeries>, Error> {
         if aggregate.op == AggregateOp::CountValues {
             return self.count_values(aggregate, param, grid);
         }
@@ -116,8 +116,8 @@ impl Evaluator<'_> {
         aggregate: &Aggregate,
         params: &BTreeMap<i64, f64>,
         param_span: Span,
-        input: &[Series],
-    ) -> Vec<Series> {
+        input: &[StepSeries],
+    ) -> Vec<StepSeries> {
         let span = self.ast.span(self.ast.unwrap_parens(aggregate.expr));
         let bad = match params.values().any(|q| q.is_nan()) {
             true => vec![f64::NAN],
@@ -132,7 +132,7 @@ impl Evaluator<'_> {
         }
         let mut out = Vec::new();
         for (labels, members) in groups(aggregate, input) {
-            let mut samples = Samples::new();
+            let mut samples = StepSamples::new();
             for (t, q) in params {
                 let mut values = Vec::new();
                 for sample in members.iter().filter_map(|s| s.samples.get(t)) {
@@ -147,14 +147,14 @@ impl Evaluator<'_> {
             }
             let dropped = members.iter().any(|s| s.dropped);
             if !samples.is_empty() {
-                out.push(Series { labels, dropped, samples });
+                out.push(StepSeries { labels, dropped, samples });
             }
         }
         out
     }
 
     /// One series for each value of a group, counting the members that have it.
-    fn count_values(&mut self, aggregate: &Aggregate, param: ExprId, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    fn count_values(&mut self, aggregate: &Aggregate, param: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let bytes = self.text(param, grid)?;
         let label = match std::str::from_utf8(&bytes) {
             Ok(label) if !label.is_empty() => label.to_owned(),

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* `anchored` and `smoothed` (`extended`).
 
-use super::data::{FloatPoint, HistogramPoint, Point, Window};
+use super::data::{FloatPoint, HistogramPoint, TimedSample, WindowSamples};
 use super::evaluator::Evaluator;
 use super::native;
 use super::notes::{self, HistogramOperation};
@@ -56,7 +56,7 @@ impl Evaluator<'_> {
         if window.histograms.is_empty() { self.float_rate(call, window) } else { self.histogram_rate(call, window) }
     }
 
-    fn float_rate(&mut self, call: &WindowCall<'_>, window: &Window) -> Option<Sample> {
+    fn float_rate(&mut self, call: &WindowCall<'_>, window: &WindowSamples) -> Option<Sample> {
         let points = &window.floats;
         let (first, last) = (points.first()?, points.last()?);
         let is_counter = call.function != FunctionName::Delta;
@@ -78,7 +78,7 @@ impl Evaluator<'_> {
         Some(Sample::Float(increase * factor(call, &times, zero)?))
     }
 
-    fn histogram_rate(&mut self, call: &WindowCall<'_>, window: &Window) -> Option<Sample> {
+    fn histogram_rate(&mut self, call: &WindowCall<'_>, window: &WindowSamples) -> Option<Sample> {
         let points = &window.histograms;
         let (first, last) = (points.first()?, points.last()?);
         let is_counter = call.function != FunctionName::Delta;
@@ -239,7 +239,7 @@ impl Evaluator<'_> {
             let before = points.iter().filter(|p| p.t <= call.window.start).count();
             points.drain(..before.saturating_sub(1));
         }
-        let differs = |a: &Point, b: &Point| match (&a.sample, &b.sample, call.function) {
+        let differs = |a: &TimedSample, b: &TimedSample| match (&a.sample, &b.sample, call.function) {
             (Sample::Float(x), Sample::Float(y), FunctionName::Changes) => x != y && !(x.is_nan() && y.is_nan()),
             (Sample::Histogram(x), Sample::Histogram(y), FunctionName::Changes) => !native::equal(x, y),
             (Sample::Float(x), Sample::Float(y), _) => y < x || start_indicates_reset((a.start, a.t), (b.start, b.t)),
@@ -259,7 +259,7 @@ fn empty_like(h: &Histogram) -> Histogram {
 }
 
 /// Whether the counter is known to have started inside the window.
-fn starts_inside(window: &Window, start: i64, first: i64) -> bool {
+fn starts_inside(window: &WindowSamples, start: i64, first: i64) -> bool {
     start != 0 && start > window.start && start < first
 }
 

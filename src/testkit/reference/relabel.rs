@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 
 use super::evaluator::Evaluator;
 use super::ranking::best_first;
-use super::value::{self, Sample, Series};
+use super::value::{self, Sample, StepSeries};
 use crate::model::regexp::Replacer;
 use crate::model::{Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Call, ExprId};
@@ -26,7 +26,7 @@ impl Evaluator<'_> {
         }
     }
 
-    pub(super) fn label_replace(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn label_replace(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let args = &call.args;
         let pattern = self.label_text(args[4], "invalid regular expression in label_replace()", false)?;
         let pattern = Replacer::new(&pattern)
@@ -40,7 +40,7 @@ impl Evaluator<'_> {
         write_label(input, &target, value_of)
     }
 
-    pub(super) fn label_join(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn label_join(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let mut sources = Vec::new();
         for id in &call.args[3..] {
             sources.push(self.label_text(*id, "invalid source label name in label_join()", true)?);
@@ -55,7 +55,7 @@ impl Evaluator<'_> {
         write_label(input, &target, value_of)
     }
 
-    pub(super) fn sort(&mut self, call: &Call, span: Span, grid: StepGrid) -> Result<Vec<Series>, Error> {
+    pub(super) fn sort(&mut self, call: &Call, span: Span, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let mut names = Vec::new();
         for id in &call.args[1..] {
             names.push(self.label_text(*id, "invalid label name in sort_by_label()", false)?);
@@ -83,10 +83,10 @@ impl Evaluator<'_> {
 
 /// Sets `target` on every series for which `value_of` returns a value. Setting the name cancels its pending removal.
 fn write_label(
-    mut series: Vec<Series>,
+    mut series: Vec<StepSeries>,
     target: &str,
     value_of: impl Fn(&Labels) -> Option<String>,
-) -> Result<Vec<Series>, Error> {
+) -> Result<Vec<StepSeries>, Error> {
     for s in &mut series {
         if let Some(text) = value_of(&s.labels) {
             s.labels = s.labels.to_builder().set(target, &text).build();
@@ -97,7 +97,7 @@ fn write_label(
 }
 
 /// The value of a series of an instant query.
-fn only(series: &Series) -> f64 {
+fn only(series: &StepSeries) -> f64 {
     match series.samples.values().next() {
         Some(Sample::Float(v)) => *v,
         _ => f64::NAN,

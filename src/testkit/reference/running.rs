@@ -6,12 +6,12 @@
 
 /// A running sum with its accumulated rounding error.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Sum {
+pub(super) struct CompensatedSum {
     pub value: f64,
     pub compensation: f64,
 }
 
-impl Sum {
+impl CompensatedSum {
     pub(super) fn add(self, v: f64) -> Self {
         let value = self.value + v;
         if value.is_infinite() {
@@ -29,8 +29,8 @@ impl Sum {
 
 /// Returns the sum divided by the count, switching to an incremental mean if the sum overflows.
 pub(super) fn mean(values: &[f64]) -> f64 {
-    let mut sum = Sum { value: values.first().copied().unwrap_or(f64::NAN), compensation: 0.0 };
-    let mut moving: Option<Sum> = None;
+    let mut sum = CompensatedSum { value: values.first().copied().unwrap_or(f64::NAN), compensation: 0.0 };
+    let mut moving: Option<CompensatedSum> = None;
     for (i, v) in values.iter().enumerate().skip(1) {
         let count = (i + 1) as f64;
         let mean = match moving {
@@ -41,19 +41,19 @@ pub(super) fn mean(values: &[f64]) -> f64 {
                     sum = next;
                     continue;
                 }
-                Sum { value: sum.value / (count - 1.0), compensation: sum.compensation / (count - 1.0) }
+                CompensatedSum { value: sum.value / (count - 1.0), compensation: sum.compensation / (count - 1.0) }
             }
         };
         let q = (count - 1.0) / count;
-        moving = Some(Sum { value: q * mean.value, compensation: q * mean.compensation }.add(v / count));
+        moving = Some(CompensatedSum { value: q * mean.value, compensation: q * mean.compensation }.add(v / count));
     }
     let count = values.len() as f64;
-    moving.map_or(sum.value / count + sum.compensation / count, Sum::total)
+    moving.map_or(sum.value / count + sum.compensation / count, CompensatedSum::total)
 }
 
 /// Welford's variance, with compensated summation.
 pub(super) fn variance(values: &[f64]) -> f64 {
-    let (mut mean, mut squares) = (Sum::default(), Sum::default());
+    let (mut mean, mut squares) = (CompensatedSum::default(), CompensatedSum::default());
     for (i, v) in values.iter().enumerate() {
         let delta = v - mean.total();
         mean = mean.add(delta / (i + 1) as f64);
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn small_numbers_survive_next_to_large_ones() {
-        let sum = [1.0, 1e100, 1.0, -1e100].into_iter().fold(Sum::default(), Sum::add);
+        let sum = [1.0, 1e100, 1.0, -1e100].into_iter().fold(CompensatedSum::default(), CompensatedSum::add);
         assert_eq!(sum.total(), 2.0);
         assert_eq!(mean(&[f64::MAX, f64::MAX]), f64::MAX);
     }

@@ -8,7 +8,7 @@ use super::data::FloatPoint;
 use super::evaluator::Evaluator;
 use super::notes;
 use super::range_call::WindowCall;
-use super::running::Sum;
+use super::running::CompensatedSum;
 use super::value::Sample;
 use crate::promql::exec::error::Error;
 use crate::promql::signature::FunctionName;
@@ -54,7 +54,8 @@ fn least_squares(points: &[FloatPoint], origin: i64) -> (f64, f64) {
         return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
     }
     let x = |p: &FloatPoint| (p.t - origin) as f64 / 1000.0;
-    let sum = |f: &dyn Fn(&FloatPoint) -> f64| points.iter().fold(Sum::default(), |sum, p| sum.add(f(p))).total();
+    let sum =
+        |f: &dyn Fn(&FloatPoint) -> f64| points.iter().fold(CompensatedSum::default(), |sum, p| sum.add(f(p))).total();
     let n = points.len() as f64;
     let (sum_x, sum_y) = (sum(&x), sum(&|p| p.v));
     let (sum_xy, sum_xx) = (sum(&|p| x(p) * p.v), sum(&|p| x(p) * x(p)));

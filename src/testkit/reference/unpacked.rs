@@ -1,6 +1,6 @@
 //! A native histogram unpacked into bucket maps, for addition and subtraction.
 //!
-//! *Invariants:* every count is a [`Sum`], so long sums lose no low bits and short ones equal plain addition.
+//! *Invariants:* every count is a [`CompensatedSum`], so long sums lose no low bits and short ones equal plain addition.
 //! Exponential histograms are combined at the coarser schema and the wider zero bucket, custom ones at their common
 //! bounds.
 //!
@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
-use super::running::Sum;
+use super::running::CompensatedSum;
 use crate::model::buckets::exponential_bound;
 use crate::model::{Histogram, ResetHint, Span};
 
 /// Counts by bucket index.
-type BucketCounts = BTreeMap<i32, Sum>;
+type BucketCounts = BTreeMap<i32, CompensatedSum>;
 
 #[derive(Debug, Clone)]
 pub(super) struct UnpackedHistogram {
@@ -21,9 +21,9 @@ pub(super) struct UnpackedHistogram {
     schema: i32,
     bounds: Vec<f64>,
     zero_threshold: f64,
-    zero: Sum,
-    count: Sum,
-    sum: Sum,
+    zero: CompensatedSum,
+    count: CompensatedSum,
+    sum: CompensatedSum,
     positive: BucketCounts,
     negative: BucketCounts,
 }
@@ -102,8 +102,8 @@ impl UnpackedHistogram {
             self.coarsen(schema);
             other.coarsen(schema);
         }
-        let put = |cell: &mut Sum, from: Sum| {
-            *cell = merged(*cell, Sum { value: sign * from.value, compensation: sign * from.compensation })
+        let put = |cell: &mut CompensatedSum, from: CompensatedSum| {
+            *cell = merged(*cell, CompensatedSum { value: sign * from.value, compensation: sign * from.compensation })
         };
         put(&mut self.zero, other.zero);
         put(&mut self.count, other.count);
@@ -129,7 +129,9 @@ impl UnpackedHistogram {
 
     /// Applies `f` to every count and to the sum.
     pub(super) fn scale(&mut self, f: impl Fn(f64) -> f64) {
-        let apply = |cell: &mut Sum| *cell = Sum { value: f(cell.value), compensation: f(cell.compensation) };
+        let apply = |cell: &mut CompensatedSum| {
+            *cell = CompensatedSum { value: f(cell.value), compensation: f(cell.compensation) }
+        };
         [&mut self.zero, &mut self.count, &mut self.sum].into_iter().for_each(apply);
         self.positive.values_mut().chain(self.negative.values_mut()).for_each(apply);
     }
@@ -167,7 +169,7 @@ impl UnpackedHistogram {
     fn clear_threshold(&self, threshold: f64) -> f64 {
         let mut clear = threshold;
         loop {
-            let across = |(i, cell): (&i32, &Sum)| {
+            let across = |(i, cell): (&i32, &CompensatedSum)| {
                 let (lower, upper) = (exponential_bound(i - 1, self.schema), exponential_bound(*i, self.schema));
                 (cell.total() != 0.0 && lower < clear && upper > clear).then_some(upper)
             };
@@ -232,17 +234,17 @@ fn shrank(now: &BucketCounts, then: &BucketCounts) -> bool {
 }
 
 /// Returns the total, preserving the sign of a zero that was never added to.
-fn total(sum: &Sum) -> f64 {
+fn total(sum: &CompensatedSum) -> f64 {
     if sum.compensation == 0.0 { sum.value } else { sum.total() }
 }
 
-fn exact(value: f64) -> Sum {
-    Sum { value, compensation: 0.0 }
+fn exact(value: f64) -> CompensatedSum {
+    CompensatedSum { value, compensation: 0.0 }
 }
 
-fn merged(into: Sum, from: Sum) -> Sum {
+fn merged(into: CompensatedSum, from: CompensatedSum) -> CompensatedSum {
     let sum = into.add(from.value);
-    Sum { compensation: sum.compensation + from.compensation, ..sum }
+    CompensatedSum { compensation: sum.compensation + from.compensation, ..sum }
 }
 
 fn cells(spans: &[Span], counts: &[f64]) -> BucketCounts {

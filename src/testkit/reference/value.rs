@@ -12,15 +12,15 @@ use crate::promql::exec::error::Error;
 pub(super) use crate::promql::exec::column::Sample;
 
 /// Samples by timestamp in milliseconds.
-pub(super) type Samples = BTreeMap<i64, Sample>;
+pub(super) type StepSamples = BTreeMap<i64, Sample>;
 
 /// A series of an instant vector over all steps of a query.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Series {
+pub(super) struct StepSeries {
     pub labels: Labels,
     /// The name is still in `labels` but is to be removed at the end of the query.
     pub dropped: bool,
-    pub samples: Samples,
+    pub samples: StepSamples,
 }
 
 /// One series of an instant vector at one step.
@@ -35,19 +35,19 @@ pub(super) struct Element {
 
 /// The value of an expression.
 #[derive(Debug, Clone)]
-pub(super) enum Value {
+pub(super) enum ReferenceValue {
     /// A number for each step.
     Scalar(BTreeMap<i64, f64>),
     Text(Box<[u8]>),
     /// An instant vector for each step.
-    Vector(Vec<Series>),
+    Vector(Vec<StepSeries>),
     /// A range vector, only as the result of an instant query.
-    Matrix(Vec<Series>),
+    Matrix(Vec<StepSeries>),
 }
 
 /// The instant vector at one step, in the order of the series.
-pub(super) fn at(series: &[Series], t: i64) -> Vec<Element> {
-    let element = |(from, s): (usize, &Series)| {
+pub(super) fn at(series: &[StepSeries], t: i64) -> Vec<Element> {
+    let element = |(from, s): (usize, &StepSeries)| {
         let sample = s.samples.get(&t)?.clone();
         Some(Element { labels: s.labels.clone(), dropped: s.dropped, sample, from })
     };
@@ -56,15 +56,15 @@ pub(super) fn at(series: &[Series], t: i64) -> Vec<Element> {
 
 /// Assembles per-step vectors into series by label set. Duplicate label sets at one step are an error. A single step
 /// keeps its element order, and its duplicates unless `equal_labels_fail` is set.
-pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) -> Result<Vec<Series>, Error> {
+pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) -> Result<Vec<StepSeries>, Error> {
     let single = steps.len() == 1;
-    let mut out: Vec<(usize, Series)> = Vec::new();
+    let mut out: Vec<(usize, StepSeries)> = Vec::new();
     for (t, elements) in steps {
         for Element { labels, dropped, sample, from } in elements {
             let known = out.iter().position(|(_, s)| s.labels == labels);
             let known = known.filter(|_| !single || equal_labels_fail);
             let n = known.unwrap_or_else(|| {
-                out.push((from, Series { labels, dropped, samples: Samples::new() }));
+                out.push((from, StepSeries { labels, dropped, samples: StepSamples::new() }));
                 out.len() - 1
             });
             out[n].0 = out[n].0.min(from);
@@ -80,27 +80,27 @@ pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) 
 }
 
 /// Repeats the value of one step at all steps.
-pub(super) fn repeated(once: Value, grid: StepGrid) -> Value {
+pub(super) fn repeated(once: ReferenceValue, grid: StepGrid) -> ReferenceValue {
     match once {
-        Value::Scalar(steps) => match steps.into_values().next() {
-            Some(v) => Value::Scalar(grid.iter().map(|t| (t, v)).collect()),
-            None => Value::Scalar(BTreeMap::new()),
+        ReferenceValue::Scalar(steps) => match steps.into_values().next() {
+            Some(v) => ReferenceValue::Scalar(grid.iter().map(|t| (t, v)).collect()),
+            None => ReferenceValue::Scalar(BTreeMap::new()),
         },
-        Value::Vector(mut series) => {
+        ReferenceValue::Vector(mut series) => {
             for s in &mut series {
                 if let Some(sample) = s.samples.values().next().cloned() {
                     s.samples = grid.iter().map(|t| (t, sample.clone())).collect();
                 }
             }
-            Value::Vector(series)
+            ReferenceValue::Vector(series)
         }
         other => other,
     }
 }
 
 /// Merges series with equal labels. Fails if two of them have a sample at the same time.
-pub(super) fn merge(series: Vec<Series>) -> Result<Vec<Series>, Error> {
-    let mut out: Vec<Series> = Vec::new();
+pub(super) fn merge(series: Vec<StepSeries>) -> Result<Vec<StepSeries>, Error> {
+    let mut out: Vec<StepSeries> = Vec::new();
     for s in series {
         let Some(same) = out.iter_mut().find(|o| o.labels == s.labels) else {
             out.push(s);
@@ -116,7 +116,7 @@ pub(super) fn merge(series: Vec<Series>) -> Result<Vec<Series>, Error> {
 }
 
 /// Fails where two series have the same labels, whether or not they have a sample at the same time.
-pub(super) fn check_distinct(series: &[Series]) -> Result<(), Error> {
+pub(super) fn check_distinct(series: &[StepSeries]) -> Result<(), Error> {
     let equal = |i: usize| series[..i].iter().any(|s| s.labels == series[i].labels);
     if (0..series.len()).any(equal) { Err(Error::same_labels()) } else { Ok(()) }
 }

@@ -13,7 +13,7 @@ use crate::model::{Histogram, Labels, METRIC_NAME, Span};
 use crate::promql::memory::Point;
 
 #[derive(Default)]
-struct Classic {
+struct ClassicSamples {
     /// Upper bound and cumulative count, ascending, without +Inf.
     buckets: Vec<(f64, f64)>,
     infinite: Option<f64>,
@@ -23,7 +23,7 @@ struct Classic {
 
 /// Builds labels, timestamps and histograms from all `_bucket`, `_count` and `_sum` series.
 pub(crate) fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> {
-    let mut found: BTreeMap<Labels, BTreeMap<i64, Classic>> = BTreeMap::new();
+    let mut found: BTreeMap<Labels, BTreeMap<i64, ClassicSamples>> = BTreeMap::new();
     for series in &load.series {
         collect(series, load.step, &mut found);
     }
@@ -40,7 +40,7 @@ pub(crate) fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> 
     Ok(out)
 }
 
-fn collect(series: &LoadSeries, step: i64, found: &mut BTreeMap<Labels, BTreeMap<i64, Classic>>) {
+fn collect(series: &LoadSeries, step: i64, found: &mut BTreeMap<Labels, BTreeMap<i64, ClassicSamples>>) {
     let name = series.labels.metric();
     let Some((base, part)) = name.rsplit_once('_').filter(|(_, p)| matches!(*p, "bucket" | "count" | "sum")) else {
         return;
@@ -62,7 +62,7 @@ fn collect(series: &LoadSeries, step: i64, found: &mut BTreeMap<Labels, BTreeMap
     }
 }
 
-fn build(mut classic: Classic) -> Result<Histogram, String> {
+fn build(mut classic: ClassicSamples) -> Result<Histogram, String> {
     classic.buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
     classic.buckets.dedup_by(|a, b| a.0 == b.0);
     let top = classic.buckets.last().map_or(0.0, |b| b.1);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::Planted;
 use super::world::{EPOCH, GROUPS, NODES, REPLICAS, World, first_groups};
-use crate::meta::{ClusterId, Command, Init, Join, META, MetaReply, Node, Placement, protocol};
+use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol};
 use crate::model::NodeId;
 use crate::raft::{GroupId, Peer, ReplicaId};
 
@@ -59,7 +59,13 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
     decide(world, Command::Init(init)).await;
     for node in 2..=NODES {
         let meta_replica = Some(meta_replica(node));
-        let join = Join { name: name(node), grpc: name(node), version: version(), meta_replica, ..Join::default() };
+        let join = JoinDetails {
+            name: name(node),
+            grpc: name(node),
+            version: version(),
+            meta_replica,
+            ..JoinDetails::default()
+        };
         decide(world, Command::Join(join)).await;
     }
     let shards = first_groups().map(|group| (group, placement(group, REPLICAS)));

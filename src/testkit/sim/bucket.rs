@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use super::Planted;
 use super::world::World;
 use crate::env::Rng;
-use crate::store::faulty::{Fault, FaultyStore, Op};
+use crate::store::faulty::{Fault, FaultyStore, StoreOp};
 use crate::store::{Bucket, Metrics, Tables};
 
 /// The maximum latency of a healthy bucket, in microseconds.
@@ -76,20 +76,20 @@ pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
     FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, written)
 }
 
-fn fault(world: &World, op: Op, key: &Path) -> Fault {
+fn fault(world: &World, op: StoreOp, key: &Path) -> Fault {
     match op {
-        Op::Put | Op::Create => drop(world.bucket.written.lock().insert(key.clone(), world.now_ms())),
-        Op::Delete => world.count("object removed"),
-        Op::Get | Op::List => {}
+        StoreOp::Put | StoreOp::Create => drop(world.bucket.written.lock().insert(key.clone(), world.now_ms())),
+        StoreOp::Delete => world.count("object removed"),
+        StoreOp::Get | StoreOp::List => {}
     }
     if world.rng.below(1000) < world.bucket.refused.load(Ordering::Relaxed) {
         return match (op, world.rng.below(3)) {
-            (Op::Create, 0) => Fault::FalseConflict,
-            (Op::Put | Op::Create, 1) => Fault::LostResponse,
+            (StoreOp::Create, 0) => Fault::FalseConflict,
+            (StoreOp::Put | StoreOp::Create, 1) => Fault::LostResponse,
             _ => Fault::Reject,
         };
     }
-    match key.as_ref().contains("/kind=") && op == Op::Put && world.planted(Planted::CommitBeforeUpload) {
+    match key.as_ref().contains("/kind=") && op == StoreOp::Put && world.planted(Planted::CommitBeforeUpload) {
         true => Fault::DelayedWrite(EARLY_ACK_DELAY),
         false => Fault::None,
     }

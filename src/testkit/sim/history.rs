@@ -9,13 +9,13 @@ use crate::model::TimeRange;
 
 #[derive(Default)]
 pub(super) struct History {
-    clients: BTreeMap<u64, Client>,
+    clients: BTreeMap<u64, ClientHistory>,
     /// The newest timestamp that any client attempted, in milliseconds.
     newest: i64,
 }
 
 #[derive(Default)]
-struct Client {
+struct ClientHistory {
     tried: BTreeSet<i64>,
     /// Timestamps that were acknowledged, or returned by any read.
     promised: BTreeSet<i64>,

@@ -47,10 +47,10 @@ pub(super) const HEALTHY_LINKS: LinkQuality = LinkQuality { lost: 0, delay_us: (
 
 pub(super) struct Network {
     rng: SeededRng,
-    state: Mutex<State>,
+    state: Mutex<NetworkState>,
 }
 
-struct State {
+struct NetworkState {
     quality: LinkQuality,
     /// Cut links, as directed `(from, to)` pairs.
     cut: BTreeSet<(u64, u64)>,
@@ -68,7 +68,8 @@ pub(super) struct Listener {
 
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
-        let state = State { quality: HEALTHY_LINKS, cut: BTreeSet::new(), isolated: None, listeners: BTreeMap::new() };
+        let state =
+            NetworkState { quality: HEALTHY_LINKS, cut: BTreeSet::new(), isolated: None, listeners: BTreeMap::new() };
         Self { rng: SeededRng::new(seed), state: Mutex::new(state) }
     }
 

@@ -44,7 +44,7 @@ const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// The state that survives a process.
-pub(super) struct Node {
+pub(super) struct SimNode {
     pub(super) disk: SimDisk,
     pub(super) clock: Arc<SimClock>,
     pub(super) latency_us: Arc<AtomicU64>,
@@ -71,7 +71,7 @@ pub(super) struct SimProcess {
     tasks: Arc<Mutex<JoinSet<()>>>,
 }
 
-impl Node {
+impl SimNode {
     pub(super) fn new(seed: u64, latency_us: u64, clock: SimClock) -> Self {
         Self {
             disk: SimDisk::new(seed),

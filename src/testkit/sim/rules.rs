@@ -26,7 +26,7 @@ use crate::alerting::evaluation::RuleQuerier;
 use crate::alerting::group_task::{RulerContext, run_group};
 use crate::alerting::notify::format_timestamp;
 use crate::alerting::notify::http::{DeliveryError, PostAlerts};
-use crate::alerting::{Definition, GroupKey, Origin, Ruler};
+use crate::alerting::{Definition, GroupKey, GroupOrigin, Ruler};
 use crate::config::Alerting;
 use crate::config::alerting::{Alertmanagers, StaticConfig};
 use crate::env::{Rng, SeededRng};
@@ -241,10 +241,10 @@ pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
 fn files() -> Result<SetFiles, String> {
     let defaults = GroupDefaults { interval_ms: 1_000, query_offset_ms: 0 };
     let groups = read(RULES, FileOptions::default()).map_err(|e| format!("{e:?}"))?.groups.into_iter();
-    let group = |group: crate::rules::file::Group| {
+    let group = |group: crate::rules::file::GroupSpec| {
         let (tenant, namespace, name) = (tenant(), "sim.yaml".to_owned(), group.name.clone());
         let definition = Definition::new(group, defaults, ParseOptions::default())?;
-        Ok((GroupKey { tenant, origin: Origin::File, namespace, name }, definition))
+        Ok((GroupKey { tenant, origin: GroupOrigin::File, namespace, name }, definition))
     };
     Ok(SetFiles { node: NodeId(1), digest: 1, groups: groups.map(group).collect::<Result<_, String>>()? })
 }

@@ -21,7 +21,7 @@ use super::invariants::{
     Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_stays,
 };
 use super::network::{HEALTHY_LINKS, LinkQuality, Network};
-use super::node::{Node, SimProcess};
+use super::node::{SimNode, SimProcess};
 use super::rules::{self, SimAlertmanagers};
 use super::trace::Trace;
 use super::workload::{OUT_OF_ORDER, dir, tenant};
@@ -53,7 +53,7 @@ pub(super) struct World {
     pub(super) options: Options,
     pub(super) trace: Trace,
     pub(super) network: Network,
-    pub(super) nodes: BTreeMap<u64, Node>,
+    pub(super) nodes: BTreeMap<u64, SimNode>,
     pub(super) bucket: SimBucket,
     /// Fault-free access to the tables.
     tables: Tables,
@@ -136,11 +136,11 @@ impl World {
         let compares_clocks = (has_compared_clocks(options.seed) && !expires_early) || breaks_rules;
         let has_expiring = expiring::is_enabled(options.seed) || expires_early;
         let clock = || SimClock::new(compares_clocks);
-        let nodes: BTreeMap<u64, Node> =
-            (1..=NODES).map(|id| (id, Node::new(rng.next_u64(), slowness, clock()))).collect();
+        let nodes: BTreeMap<u64, SimNode> =
+            (1..=NODES).map(|id| (id, SimNode::new(rng.next_u64(), slowness, clock()))).collect();
         if compares_clocks {
             let skews = SeededRng::new(options.seed ^ 0x5CE3);
-            let skew = |node: &Node| node.clock.skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
+            let skew = |node: &SimNode| node.clock.skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
             nodes.values().take(SKEWED).for_each(skew);
         }
         if expires_early {
@@ -197,7 +197,7 @@ impl World {
         self.network.set_quality(HEALTHY_LINKS);
         self.bucket.heal();
         self.receivers.heal();
-        self.nodes.values().for_each(Node::heal);
+        self.nodes.values().for_each(SimNode::heal);
     }
 
     pub(super) fn link_quality(&self, link_quality: LinkQuality) {

@@ -23,7 +23,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// I/O progress of one connection. Times are milliseconds since it was opened; 0 means unset.
 #[derive(Debug)]
-pub(super) struct Activity {
+pub(super) struct ConnectionActivity {
     opened: Instant,
     /// Number of requests in flight.
     requests: AtomicUsize,
@@ -37,7 +37,7 @@ pub(super) struct Activity {
     blocked: AtomicU64,
 }
 
-impl Activity {
+impl ConnectionActivity {
     pub(super) fn new() -> Self {
         let [active, head, body, blocked] = [0, 1, 0, 0].map(AtomicU64::new);
         Self { opened: Instant::now(), requests: AtomicUsize::new(0), active, head, body, blocked }
@@ -120,8 +120,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn trickling_does_not_extend_the_head_timeout() {
-        let silent = Activity::new();
-        let trickles = Activity::new();
+        let silent = ConnectionActivity::new();
+        let trickles = ConnectionActivity::new();
         for _ in 0..30 {
             advance(SECOND).await;
             trickles.read(true);
@@ -133,7 +133,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_connection_waits_longer_unless_there_are_many() {
-        let one = Activity::new();
+        let one = ConnectionActivity::new();
         one.read(false);
         one.begin();
         advance(SECOND * 3600).await;
@@ -147,7 +147,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_stops_reading_times_out() {
-        let one = Activity::new();
+        let one = ConnectionActivity::new();
         one.read(false);
         one.begin();
         one.wrote(false);

@@ -47,7 +47,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use super::access::{WebConfig, authenticate};
-use activity::Activity;
+use activity::ConnectionActivity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
 
@@ -185,7 +185,7 @@ impl Server {
         client: ClientAddress,
         mut closing: watch::Receiver<bool>,
     ) {
-        let (activity, queries) = (Arc::new(Activity::new()), CutQueries::default());
+        let (activity, queries) = (Arc::new(ConnectionActivity::new()), CutQueries::default());
         let stream = HttpStream::new(socket, Arc::clone(&queries), Arc::clone(&activity), Arc::clone(&self.held));
         let requests = RequestDispatcher {
             routes: self.routes.clone(),
@@ -243,7 +243,7 @@ impl Drop for ConnectionGuard<'_> {
 struct RequestDispatcher {
     routes: Router,
     client: ClientAddress,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     queries: CutQueries,
     number: AtomicU64,
 }
@@ -271,10 +271,10 @@ impl RequestDispatcher {
 }
 
 /// Counts a request as in flight until dropped.
-struct RequestGuard(Arc<Activity>);
+struct RequestGuard(Arc<ConnectionActivity>);
 
 impl RequestGuard {
-    fn begin(activity: &Arc<Activity>) -> Self {
+    fn begin(activity: &Arc<ConnectionActivity>) -> Self {
         activity.begin();
         Self(Arc::clone(activity))
     }

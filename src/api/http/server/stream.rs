@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::activity::Activity;
+use super::activity::ConnectionActivity;
 use super::framing::{CutQuery, Framing};
 
 /// Maximum total size of incomplete request heads across all connections.
@@ -31,7 +31,7 @@ pub(super) struct HttpStream<S> {
     /// Bytes not yet delivered to hyper, and the read offset into them.
     pending: (Vec<u8>, usize),
     queries: CutQueries,
-    activity: Arc<Activity>,
+    activity: Arc<ConnectionActivity>,
     held: BufferedShare,
 }
 
@@ -60,7 +60,12 @@ impl Drop for BufferedShare {
 
 impl<S> HttpStream<S> {
     /// `held` counts the bytes buffered by all connections.
-    pub(super) fn new(socket: S, queries: CutQueries, activity: Arc<Activity>, held: Arc<AtomicUsize>) -> Self {
+    pub(super) fn new(
+        socket: S,
+        queries: CutQueries,
+        activity: Arc<ConnectionActivity>,
+        held: Arc<AtomicUsize>,
+    ) -> Self {
         let held = BufferedShare { bytes: 0, total: held };
         Self { socket, framing: Framing::default(), pending: (Vec::new(), 0), queries, activity, held }
     }

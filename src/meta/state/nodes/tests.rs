@@ -49,9 +49,9 @@ impl World {
     }
 }
 
-fn join(name: &str, replica: u64) -> Join {
+fn join(name: &str, replica: u64) -> JoinDetails {
     let meta_replica = Some(ReplicaId(replica));
-    Join { name: name.into(), grpc: format!("{name}:1"), meta_replica, ..Join::default() }
+    JoinDetails { name: name.into(), grpc: format!("{name}:1"), meta_replica, ..JoinDetails::default() }
 }
 
 fn joined(node: u64, replica: u64) -> MetaReply {
@@ -94,7 +94,7 @@ fn known_node_updates_its_address_and_keeps_its_replica() {
     let mut world = World::new();
     world.join("two", 2);
     world.apply(Command::SetNodeStatus(NodeId(2), NodeStatus::Draining));
-    let moved = Join {
+    let moved = JoinDetails {
         node: NodeId(2),
         cluster: Some(CLUSTER),
         name: "zwei".into(),
@@ -116,7 +116,7 @@ fn the_protocol_level_is_the_lowest_that_a_node_announces() {
     let mut world = World::new();
     let announce = |world: &mut World, node: u64, version: &str| {
         let name = ["one", "two"][node as usize - 1];
-        let join = Join { node: NodeId(node), version: version.into(), ..join(name, node) };
+        let join = JoinDetails { node: NodeId(node), version: version.into(), ..join(name, node) };
         assert_eq!(world.apply(Command::Join(join)), joined(node, node));
         world.0.protocol_level()
     };
@@ -130,7 +130,7 @@ fn the_protocol_level_is_the_lowest_that_a_node_announces() {
     assert_eq!(announce(&mut world, 1, "0.1.0"), 0, "it was downgraded");
     assert_eq!(announce(&mut world, 1, "0.3.0+level.2"), 2);
     announce(&mut world, 2, "0.1.0");
-    let replacement = Join { version: "0.3.0+level.2".into(), ..join("two", 3) };
+    let replacement = JoinDetails { version: "0.3.0+level.2".into(), ..join("two", 3) };
     assert_eq!(world.apply(Command::Join(replacement)), joined(3, 3));
     assert_eq!(world.0.protocol_level(), 2, "a node whose disk is lost never comes back");
 }
@@ -147,7 +147,7 @@ fn a_node_that_lost_its_disk_is_another_node_under_its_old_name() {
     assert_eq!((old.name.as_str(), old.grpc.as_str(), old.status), ("two-lost-2", "", NodeStatus::Active));
     assert_eq!((new.name.as_str(), new.grpc.as_str()), ("two", "two:1"));
     assert_eq!(world.0.groups[&META].replicas, placement.replicas, "its replicas are only moved later");
-    let back = Join { node: NodeId(2), ..join("two", 2) };
+    let back = JoinDetails { node: NodeId(2), ..join("two", 2) };
     assert!(matches!(world.refused(Command::Join(back)), Refusal::Conflict(_)), "the old disk came back");
     assert!(
         matches!(world.refused(Command::Join(join("two", 2))), Refusal::Invalid(_)),
@@ -159,17 +159,17 @@ fn a_node_that_lost_its_disk_is_another_node_under_its_old_name() {
 fn rejects_invalid_and_conflicting_joins() {
     let mut world = World::new();
     world.join("two", 2);
-    let refusal = world.refused(Command::Join(Join { grpc: "elsewhere:1".into(), ..join("two", 3) }));
+    let refusal = world.refused(Command::Join(JoinDetails { grpc: "elsewhere:1".into(), ..join("two", 3) }));
     assert!(refusal.to_string().contains("named \"two\" already, node 2 at two:1"), "{refusal}");
-    let taken = Join { node: NodeId(1), ..join("two", 3) };
+    let taken = JoinDetails { node: NodeId(1), ..join("two", 3) };
     assert!(matches!(world.refused(Command::Join(taken)), Refusal::Conflict(_)));
-    let other = Join { cluster: Some(ClusterId(uuid::Uuid::from_u128(8))), ..join("three", 3) };
+    let other = JoinDetails { cluster: Some(ClusterId(uuid::Uuid::from_u128(8))), ..join("three", 3) };
     assert_eq!(world.refused(Command::Join(other)), Refusal::OtherCluster(CLUSTER.to_string()));
-    let refusal = world.refused(Command::Join(Join { bucket: "s3://other".into(), ..join("three", 3) }));
+    let refusal = world.refused(Command::Join(JoinDetails { bucket: "s3://other".into(), ..join("three", 3) }));
     assert!(refusal.to_string().contains("configured with bucket s3://other, the cluster uses file:///b"), "{refusal}");
-    let unknown = Join { node: NodeId(9), ..join("three", 3) };
+    let unknown = JoinDetails { node: NodeId(9), ..join("three", 3) };
     assert_eq!(world.refused(Command::Join(unknown)), Refusal::UnknownNode(NodeId(9)));
-    for bad in [join("", 3), join("three", 2), Join { meta_replica: None, ..join("three", 3) }] {
+    for bad in [join("", 3), join("three", 2), JoinDetails { meta_replica: None, ..join("three", 3) }] {
         assert!(matches!(world.refused(Command::Join(bad)), Refusal::Invalid(_)));
     }
 }

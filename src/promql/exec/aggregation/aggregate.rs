@@ -39,7 +39,7 @@ pub struct Aggregation {
     steps: usize,
     span: Span,
     index: KeyIndex,
-    groups: Vec<Group>,
+    groups: Vec<AggregationGroup>,
     /// The aggregation's own annotations, emitted after those of its input.
     notes: Annotations,
     buf: String,
@@ -56,7 +56,7 @@ pub struct Place {
     pub partition: u32,
 }
 
-struct Group {
+struct AggregationGroup {
     labels: Labels,
     dropped: bool,
     /// Lowest rank among the group's series.
@@ -102,8 +102,8 @@ impl Aggregation {
         let (n, new) = self.index.number(&self.buf, budget)?;
         if new {
             let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
-            budget.hold(0, size_of::<Group>() + labels.heap_bytes())?;
-            self.groups.push(Group::new(labels, rank));
+            budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
+            self.groups.push(AggregationGroup::new(labels, rank));
             if let Some(firsts) = &mut self.firsts {
                 firsts.push(series.labels.clone());
             }
@@ -140,8 +140,8 @@ impl Aggregation {
         let firsts = self.firsts.get_or_insert_default();
         let (n, new) = self.index.number(row.labels.canonical(), budget)?;
         if new {
-            budget.hold(0, size_of::<Group>())?;
-            self.groups.push(Group::new(row.labels, u32::MAX));
+            budget.hold(0, size_of::<AggregationGroup>())?;
+            self.groups.push(AggregationGroup::new(row.labels, u32::MAX));
             firsts.push(row.first);
         } else if row.first < firsts[n] {
             firsts[n] = row.first;
@@ -161,7 +161,7 @@ impl Aggregation {
         let firsts = self.firsts.unwrap_or_default();
         let mut rows = Vec::with_capacity(self.groups.len());
         for (group, first) in self.groups.into_iter().zip(firsts) {
-            let Group { labels, dropped, parts, .. } = group;
+            let AggregationGroup { labels, dropped, parts, .. } = group;
             rows.extend(parts.into_iter().map(|(partition, cells)| {
                 let (labels, first) = (labels.clone(), first.clone());
                 Row { labels, first, dropped, partition, cells }
@@ -175,7 +175,7 @@ impl Aggregation {
         match self.firsts.take() {
             None => self.groups.sort_by_key(|g| g.first),
             Some(firsts) => {
-                let mut ordered: Vec<(Labels, Group)> = firsts.into_iter().zip(self.groups).collect();
+                let mut ordered: Vec<(Labels, AggregationGroup)> = firsts.into_iter().zip(self.groups).collect();
                 ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
                 self.groups = ordered.into_iter().map(|(_, group)| group).collect();
             }
@@ -201,7 +201,7 @@ impl Aggregation {
     }
 }
 
-impl Group {
+impl AggregationGroup {
     fn new(labels: Labels, first: u32) -> Self {
         Self { labels, dropped: false, first, parts: Vec::new(), last: 0, histograms: Vec::new() }
     }

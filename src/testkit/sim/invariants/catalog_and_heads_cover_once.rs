@@ -31,7 +31,7 @@ use crate::store::catalog::snapshot::Block;
 type WindowGeneration = (GroupId, i64, u32);
 
 /// Pairs of client and timestamp.
-type Samples = BTreeSet<(u64, i64)>;
+type ClientSamples = BTreeSet<(u64, i64)>;
 
 /// All blocks that the catalog has ever listed.
 #[derive(Default)]
@@ -83,7 +83,7 @@ pub(in super::super) async fn observe(world: &World) {
 /// Checks that no sample is lost, once the cluster has converged.
 pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     // Read heads first, so that a concurrent flush shows up in both places rather than in neither.
-    let mut heads: BTreeMap<GroupId, Samples> = BTreeMap::new();
+    let mut heads: BTreeMap<GroupId, ClientSamples> = BTreeMap::new();
     for (node, shard) in replicas {
         let held = check_head(world, *node, shard);
         // A sample counts only if every replica has it.
@@ -130,7 +130,7 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
 }
 
 /// Returns a head's samples, and checks that none of its open windows is already in the table.
-fn check_head(world: &World, node: u64, shard: &Shard) -> Samples {
+fn check_head(world: &World, node: u64, shard: &Shard) -> ClientSamples {
     let group = shard.group.id();
     for window in shard.state.read().head.windows().iter().filter(|window| window.state == WindowState::Open) {
         if let Some(block) = world.flushed.lock().parts.get(&(group, window.start, window.generation)) {
@@ -143,7 +143,7 @@ fn check_head(world: &World, node: u64, shard: &Shard) -> Samples {
 }
 
 /// Returns the samples in the live files.
-async fn stored(world: &World, table: &TableSnapshot) -> Samples {
+async fn stored(world: &World, table: &TableSnapshot) -> ClientSamples {
     let mut all = BTreeSet::new();
     for block in table.blocks() {
         let read = async {
