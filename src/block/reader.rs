@@ -27,7 +27,7 @@ use super::rows_file::RowsFile;
 use super::schema::{FileKind, TENANT_KEY};
 use super::select::{AllocationCheck, fetch_rows};
 use super::series::{SeriesBatch, read_map};
-use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, Sight, TimeRange};
+use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange};
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
@@ -85,33 +85,37 @@ impl BlockReader {
         self.read_series(&self.index.matching(matchers, range), range).await
     }
 
-    /// Like [`BlockReader::select`], but decodes samples lazily. Yields the samples that `sight` selects, and possibly
+    /// Like [`BlockReader::select`], but decodes samples lazily. Yields the samples that `selection` selects, and possibly
     /// others in its range. A series may turn out to be empty.
-    pub async fn select_packed(&self, matchers: &[Matcher], sight: impl Into<Sight>) -> Result<Vec<PackedSeries>> {
-        self.select_within(matchers, sight, &|_| Ok(())).await
+    pub async fn select_packed(
+        &self,
+        matchers: &[Matcher],
+        selection: impl Into<SampleSelection>,
+    ) -> Result<Vec<PackedSeries>> {
+        self.select_within(matchers, selection, &|_| Ok(())).await
     }
 
     /// Like [`BlockReader::select_packed`], but calls `admit` before allocating memory.
     pub async fn select_within(
         &self,
         matchers: &[Matcher],
-        sight: impl Into<Sight>,
+        selection: impl Into<SampleSelection>,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
-        self.select_hashes(matchers, sight.into(), |_| true, admit).await
+        self.select_hashes(matchers, selection.into(), |_| true, admit).await
     }
 
     /// Like [`BlockReader::select_within`], but reads only the series whose stable hash passes `wanted`.
     pub async fn select_hashes(
         &self,
         matchers: &[Matcher],
-        sight: Sight,
+        selection: SampleSelection,
         wanted: impl Fn(u64) -> bool,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
-        let mut rows = self.index.matching(matchers, sight.range);
+        let mut rows = self.index.matching(matchers, selection.range);
         rows.retain(|row| wanted(self.index.hash(*row)));
-        self.pack_series(&rows, sight, admit).await
+        self.pack_series(&rows, selection, admit).await
     }
 
     /// Returns labels and hashes of the matching series that may have a sample in `range`, in block order.
@@ -197,22 +201,22 @@ impl BlockReader {
         Ok(found)
     }
 
-    /// Fetches the samples that `sight` selects from the given series (ascending row numbers). Calls `admit` before
+    /// Fetches the samples that `selection` selects from the given series (ascending row numbers). Calls `admit` before
     /// allocating memory.
     pub(crate) async fn pack_series(
         &self,
         wanted: &[u32],
-        sight: Sight,
+        selection: SampleSelection,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
         let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
-            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, sight, admit).await.map(Some),
+            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, selection, admit).await.map(Some),
             None => Ok(None),
         };
         let files =
             [pack(&self.samples, FileKind::Samples).await?, pack(&self.histograms, FileKind::Histograms).await?];
-        let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), sight.range);
+        let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), selection.range);
         Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
     }
 

@@ -18,7 +18,7 @@ use super::row_group::RowGroupPlan;
 use super::rows_file::RowsFile;
 use super::schema::FileKind;
 use super::timeline_view::read_timelines;
-use crate::model::{Sight, TimeRange};
+use crate::model::{SampleSelection, TimeRange};
 
 /// A callback that receives the number of bytes about to be allocated and may reject them.
 pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
@@ -29,14 +29,14 @@ pub(super) async fn fetch_rows(
     timelines: Option<&OpenFile>,
     kind: FileKind,
     wanted: &[u32],
-    mut sight: Sight,
+    mut selection: SampleSelection,
     admit: &AllocationCheck<'_>,
 ) -> Result<PackedFile> {
     if kind == FileKind::Histograms {
         // A counter reset hint refers to the preceding histogram, so none may be skipped.
-        sight.windows = None;
+        selection.windows = None;
     }
-    let range = sight.range;
+    let range = selection.range;
     let bounds = wanted.first().zip(wanted.last());
     let may_hold =
         |group: &usize| bounds.is_some_and(|(first, last)| group_overlaps(&rows.file, *group, (*first, *last), range));
@@ -53,7 +53,7 @@ pub(super) async fn fetch_rows(
         }
     }
     let ids = plans.iter().flat_map(|p| p.hits().iter().map(|h| h.timeline)).collect();
-    let timelines = read_timelines(timelines, &rows.file, ids, &sight).await?;
+    let timelines = read_timelines(timelines, &rows.file, ids, &selection).await?;
     admit(byte_ranges.iter().map(|r| r.end.saturating_sub(r.start) as usize).sum())?;
     let bytes = rows.file.fetch(byte_ranges).await?;
     Ok(PackedFile { rows: Arc::clone(rows), plans, bytes, timelines })

@@ -13,7 +13,7 @@ use super::Result;
 use super::fetch::{OpenFile, RowSet};
 use super::pages::{ListColumn, ListKind};
 use super::size_checks::MAX_VALUES;
-use crate::model::Sight;
+use crate::model::SampleSelection;
 
 /// Timeline views by timeline id.
 pub(super) type TimelineViews = HashMap<u32, TimelineView>;
@@ -29,8 +29,8 @@ pub(super) struct TimelineView {
 }
 
 impl TimelineView {
-    fn new(all: Vec<i64>, sight: &Sight) -> Self {
-        let (len, runs) = (all.len(), sight.runs(&all));
+    fn new(all: Vec<i64>, selection: &SampleSelection) -> Self {
+        let (len, runs) = (all.len(), selection.runs(&all));
         let timestamps = match &*runs {
             [run] if run.len() == len => all,
             runs => {
@@ -52,7 +52,7 @@ pub(super) async fn read_timelines(
     file: Option<&OpenFile>,
     referrer: &OpenFile,
     mut ids: Vec<u32>,
-    sight: &Sight,
+    selection: &SampleSelection,
 ) -> Result<TimelineViews> {
     ids.sort_unstable();
     ids.dedup();
@@ -72,7 +72,7 @@ pub(super) async fn read_timelines(
             if !timestamps.is_sorted_by(|a, b| a < b) {
                 return Err("timestamps of a timeline are not strictly ascending".into());
             }
-            let line = TimelineView::new(timestamps, sight);
+            let line = TimelineView::new(timestamps, selection);
             // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
             // already been dropped.
             left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;

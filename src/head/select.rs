@@ -20,7 +20,7 @@ use super::ooo::OooBuffer;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
 use super::series::MemSeries;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
-use crate::model::{Columns, Exemplar, Labels, Matcher, Sight, TenantId, TimeRange};
+use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TenantId, TimeRange};
 
 /// A selected series with its chunks that overlap the range.
 #[derive(Debug, Clone)]
@@ -130,19 +130,19 @@ fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
 
 impl HeadReader<'_> {
     /// Returns the matching series that may have samples the query needs, in id order.
-    pub fn select(&mut self, matchers: &[Matcher], sight: impl Into<Sight>) -> Vec<HeadSeries> {
-        infallible(self.select_within(matchers, sight.into(), |_| Ok::<(), Infallible>(())))
+    pub fn select(&mut self, matchers: &[Matcher], selection: impl Into<SampleSelection>) -> Vec<HeadSeries> {
+        infallible(self.select_within(matchers, selection.into(), |_| Ok::<(), Infallible>(())))
     }
 
     /// Like [`HeadReader::select`]. `admit` receives each series before the next is built, and can abort with an error.
     pub fn select_within<E>(
         &mut self,
         matchers: &[Matcher],
-        sight: Sight,
+        selection: SampleSelection,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let (ids, mut out) = (self.matching(matchers), Vec::new());
-        let (range, newest) = (sight.range, sight.is_newest_only());
+        let (range, newest) = (selection.range, selection.is_newest_only());
         self.each_series(&ids, |head, _, series| {
             let chunks = if newest { series.newest_in(range) } else { series.chunks_in(range) };
             if !chunks.is_empty() {
@@ -289,8 +289,13 @@ impl Head {
     }
 
     /// [`HeadReader::select`]
-    pub fn select(&self, tenant: &TenantId, matchers: &[Matcher], sight: impl Into<Sight>) -> Vec<HeadSeries> {
-        HeadReader::new(&mut &*self, tenant).select(matchers, sight)
+    pub fn select(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        selection: impl Into<SampleSelection>,
+    ) -> Vec<HeadSeries> {
+        HeadReader::new(&mut &*self, tenant).select(matchers, selection)
     }
 
     /// [`HeadReader::label_names`], sorted.

@@ -9,8 +9,8 @@ use super::*;
 use crate::model::labels::series_hash;
 use crate::model::time::{WINDOW_MS, window_start};
 use crate::model::{
-    Columns, ExemplarRow, Histogram, Labels, MatchOp, Matcher, MetadataRow, MetricType, SampleRow, SeriesId, Sight,
-    Span, TenantId, TimeRange, stale_nan,
+    Columns, ExemplarRow, Histogram, Labels, MatchOp, Matcher, MetadataRow, MetricType, SampleRow, SampleSelection,
+    SeriesId, Span, TenantId, TimeRange, stale_nan,
 };
 use crate::testkit::golden::golden;
 
@@ -167,7 +167,7 @@ fn compare_newest(head: &Head, n: usize, all: &[(i64, u64, bool, i64)]) {
     for end in all.iter().rev().take(40).flat_map(|(t, ..)| [t - 1, *t, t + 1]) {
         for length in [1, 60_000, 10 * WINDOW_MS] {
             let range = TimeRange::new(end - length + 1, end);
-            let found = head.select(&tenant(), &[equal("n", &n.to_string())], Sight::newest(range));
+            let found = head.select(&tenant(), &[equal("n", &n.to_string())], SampleSelection::newest(range));
             let got = found.into_iter().next().map(read).unwrap_or_default();
             let want = all.iter().rfind(|(t, ..)| range.contains(*t));
             assert_eq!(rows(&got).last(), want, "series {n}, {range:?}");

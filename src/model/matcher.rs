@@ -50,7 +50,7 @@ impl MatchOp {
 }
 
 /// A cancellation check: returns true once the caller no longer needs the result.
-pub type Stopped = Arc<dyn Fn() -> bool + Send + Sync>;
+pub type CancelCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// One condition on one label.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ pub struct Matcher {
     /// Value or pattern as written.
     pub value: Arc<str>,
     pattern: Option<Arc<Pattern>>,
-    stopped: Option<Stopped>,
+    stopped: Option<CancelCheck>,
 }
 
 impl Matcher {
@@ -90,7 +90,7 @@ impl Matcher {
 
     /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once `stopped`
     /// returns true, pattern results are meaningless, so the caller must check `stopped` before using them.
-    pub fn until(&self, stopped: &Stopped) -> Self {
+    pub fn until(&self, stopped: &CancelCheck) -> Self {
         Self { stopped: Some(Arc::clone(stopped)), ..self.clone() }
     }
 
@@ -175,6 +175,10 @@ impl fmt::Debug for Matcher {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::CancelCheck as Stopped;
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -206,7 +210,7 @@ mod tests {
     fn a_cancelled_pattern_stops_matching() {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&stop);
-        let stopped: Stopped = Arc::new(move || seen.load(Ordering::Relaxed));
+        let stopped: CancelCheck = Arc::new(move || seen.load(Ordering::Relaxed));
         let m = Matcher::new("a", MatchOp::Regex, "(b.)*c").unwrap().until(&stopped);
         assert!(m.matches("bxc"));
         stop.store(true, Ordering::Relaxed);

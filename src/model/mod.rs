@@ -7,11 +7,11 @@
 //! - canonical form: the unique string encoding of a label set ([`labels`]).
 //! - batch: the decoded contents of one write request.
 //! - stale marker: the NaN bit pattern that marks the end of a series.
-//! - sight: the time range, and the windows within it, that a query reads.
+//! - selection: the time range, and the windows within it, that a query reads.
 //!
 //! *Flow:*
 //! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].
-//! - A query selects series with [`Matcher`]s and samples with a [`Sight`], and receives [`Labels`] and [`Columns`].
+//! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and [`Columns`].
 //!
 //! *Not here:* how samples are compressed (`chunk`), stored (`head`, `block`) or evaluated (`promql`).
 
@@ -24,14 +24,18 @@ pub mod matcher;
 pub mod number;
 pub mod regexp;
 pub mod sample;
-pub mod sight;
+pub mod selection;
 pub mod time;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
 pub use histogram::{Histogram, ResetHint, Span};
 pub use ids::{BlockName, Epoch, NodeId, SeriesId, ShardId, TenantId};
 pub use labels::{Labels, LabelsBuilder, METRIC_NAME, TENANT_LABEL};
-pub use matcher::{MatchOp, Matcher, Stopped};
+pub use matcher::{CancelCheck, MatchOp, Matcher};
 pub use sample::{Columns, Exemplar, STALE_NAN_BITS, is_stale, stale_nan};
-pub use sight::{Glances, Sight};
+pub use selection::{ReadWindows, SampleSelection};
 pub use time::{StepGrid, TimeRange};
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::{CancelCheck as Stopped, ReadWindows as Glances, SampleSelection as Sight, selection as sight};

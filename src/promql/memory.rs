@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 
 use crate::error::Error;
 use crate::model::matcher::all_match;
-use crate::model::{Columns, Histogram, Labels, ResetHint, Sight, is_stale};
+use crate::model::{Columns, Histogram, Labels, ResetHint, SampleSelection, is_stale};
 use crate::promql::histogram::detect_reset;
 use crate::promql::source::{SampleCursor, SelectRequest, SelectedSeries, SeriesSet, Source};
 
@@ -124,7 +124,7 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
 #[derive(Clone)]
 struct MemoryCursor {
     samples: Arc<Columns>,
-    sight: Sight,
+    selection: SampleSelection,
     done: bool,
 }
 
@@ -136,8 +136,8 @@ impl SampleCursor for MemoryCursor {
         }
         let samples = &self.samples;
         // As in blocks, skip no samples if there are histograms: reset hints only hold between adjacent samples.
-        let sight = if samples.histograms.is_empty() { self.sight } else { self.sight.range.into() };
-        for run in sight.runs(&samples.timestamps) {
+        let selection = if samples.histograms.is_empty() { self.selection } else { self.selection.range.into() };
+        for run in selection.runs(&samples.timestamps) {
             let base = out.len();
             out.timestamps.extend_from_slice(&samples.timestamps[run.clone()]);
             out.values.extend_from_slice(&samples.values[run.clone()]);
@@ -164,7 +164,7 @@ impl Source for MemorySource {
                 place: 0,
                 partition: 0,
                 batch: 0,
-                cursor: Box::new(MemoryCursor { samples: Arc::clone(samples), sight: request.sight, done: false }),
+                cursor: Box::new(MemoryCursor { samples: Arc::clone(samples), selection: request.sight, done: false }),
             });
             Ok(SeriesSet { series: series.collect(), warnings: Vec::new() })
         })

@@ -16,14 +16,14 @@ const VALUES_LIMIT: usize = 1_000_000;
 
 /// A parsed value.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Written {
+pub struct ParsedValue {
     pub point: Point,
     /// The script specifies the reset hint, so comparisons must include it.
     pub has_hint: bool,
 }
 
 /// Parses a sequence; `None` is a missing point.
-pub fn parse_values(text: &str) -> Result<Vec<Option<Written>>, String> {
+pub fn parse_values(text: &str) -> Result<Vec<Option<ParsedValue>>, String> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
@@ -60,10 +60,10 @@ fn increment(text: &str) -> Option<usize> {
     (1..bytes.len()).find(|i| matches!(bytes[*i], b'+' | b'-') && !matches!(bytes[i - 1], b'e' | b'E'))
 }
 
-fn floats<'a>(text: &'a str, out: &mut Vec<Option<Written>>) -> Result<&'a str, String> {
+fn floats<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let end = text.find(char::is_whitespace).unwrap_or(text.len());
     let (item, rest) = text.split_at(end);
-    let float = |v: f64| Some(Written { point: Point::Float(v), has_hint: false });
+    let float = |v: f64| Some(ParsedValue { point: Point::Float(v), has_hint: false });
     let (base, count) = match item.split_once('x') {
         Some((base, count)) => (base, Some(times(count)?)),
         None => (item, None),
@@ -89,10 +89,10 @@ fn floats<'a>(text: &'a str, out: &mut Vec<Option<Written>>) -> Result<&'a str, 
     Ok(rest)
 }
 
-fn histograms<'a>(text: &'a str, out: &mut Vec<Option<Written>>) -> Result<&'a str, String> {
+fn histograms<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let (mut current, mut has_hint, rest) = histogram(text)?;
     let mut push = |h: &Histogram, has_hint: bool| {
-        out.push(Some(Written { point: Point::Histogram(Arc::new(h.clone())), has_hint }));
+        out.push(Some(ParsedValue { point: Point::Histogram(Arc::new(h.clone())), has_hint }));
     };
     let end = |rest: &str| rest.find(char::is_whitespace).unwrap_or(rest.len());
     if let Some(count) = rest.strip_prefix('x') {
@@ -214,12 +214,16 @@ fn duration(text: &str) -> Result<i64, String> {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ParsedValue as Written;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn floats_of(text: &str) -> Vec<Option<f64>> {
-        let float = |w: Written| match w.point {
+        let float = |w: ParsedValue| match w.point {
             Point::Float(v) => v,
             Point::Histogram(h) => h.count,
         };

@@ -8,7 +8,7 @@
 use futures::future::BoxFuture;
 
 use crate::error::Error;
-use crate::model::{Columns, Labels, Matcher, Sight};
+use crate::model::{Columns, Labels, Matcher, SampleSelection};
 
 /// A selector's request to storage.
 #[derive(Debug, Clone, PartialEq)]
@@ -17,7 +17,7 @@ pub struct SelectRequest {
     pub matchers: Vec<Matcher>,
     /// The time range and windows to read, already adjusted for lookback, range and offset. The source may omit floats
     /// that no window uses.
-    pub sight: Sight,
+    pub sight: SampleSelection,
 }
 
 /// Yields the samples of one series in chunks, so that a long range need not be in memory at once.

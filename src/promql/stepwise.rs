@@ -20,7 +20,7 @@ use crate::model::{METRIC_NAME, MatchOp};
 
 /// The reason why a query's steps cannot be cached independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Entangled {
+pub enum StepDependency {
     /// The query depends on its time range: `@`, `start()`, `end()`, `range()`, `step()`.
     Range,
     /// Names are dropped from series of several metrics, and collisions are checked across the entire range.
@@ -59,9 +59,9 @@ impl VectorProperties {
     const PLAIN: Self = Self { names: MetricNameCount::None, ordered: true, hints: false };
 
     /// The properties after an operation that drops the metric name.
-    fn nameless(self) -> Result<Self, Entangled> {
+    fn nameless(self) -> Result<Self, StepDependency> {
         if self.names == MetricNameCount::Many {
-            Err(Entangled::Names)
+            Err(StepDependency::Names)
         } else {
             Ok(Self { names: MetricNameCount::None, ..self })
         }
@@ -85,10 +85,10 @@ struct StepContext {
 
 /// Returns how far after a step its newest input sample can lie, in milliseconds. `step` is the query's step, and the
 /// AST's durations must already be folded.
-pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, Entangled> {
+pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDependency> {
     let on_range = |e: &Expr| matches!(e, Expr::Duration(d) if matches!(d.op, DurationOp::Step | DurationOp::Range));
     if ast.nodes.iter().any(|node| on_range(&node.expr)) {
-        return Err(Entangled::Range);
+        return Err(StepDependency::Range);
     }
     let (contexts, reach) = contexts(ast, step, options)?;
     // Operands precede their consumers.
@@ -99,11 +99,15 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, Entangle
             None => VectorProperties::PLAIN,
         });
     }
-    reach.ok_or(Entangled::Constant)
+    reach.ok_or(StepDependency::Constant)
 }
 
 /// Returns each expression's context (`None` if it is not an operand), and the reach if the query has a selector.
-fn contexts(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<StepContext>>, Option<i64>), Entangled> {
+fn contexts(
+    ast: &Ast,
+    step: i64,
+    options: PlanOptions,
+) -> Result<(Vec<Option<StepContext>>, Option<i64>), StepDependency> {
     let mut contexts: Vec<Option<StepContext>> = vec![None; ast.nodes.len()];
     let mut reach = None;
     contexts[ast.root.0 as usize] = Some(StepContext { step, ahead: 0, in_subquery: false });
@@ -113,7 +117,7 @@ fn contexts(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<St
         match ast.expr(ExprId(at as u32)) {
             Expr::Vector(vs) => {
                 if vs.shift.at.is_some() {
-                    return Err(Entangled::Range);
+                    return Err(StepDependency::Range);
                 }
                 let after = if vs.smoothed { options.lookback } else { 0 };
                 let ahead = ahead_of(context.ahead, vs.shift.offset_ms).saturating_add(after);
@@ -121,10 +125,10 @@ fn contexts(ast: &Ast, step: i64, options: PlanOptions) -> Result<(Vec<Option<St
             }
             Expr::Subquery(sub) => {
                 if sub.shift.at.is_some() {
-                    return Err(Entangled::Range);
+                    return Err(StepDependency::Range);
                 }
                 if context.step > sub.range_ms {
-                    return Err(Entangled::Gaps);
+                    return Err(StepDependency::Gaps);
                 }
                 let ahead = ahead_of(context.ahead, sub.shift.offset_ms);
                 let step = if sub.step_ms > 0 { sub.step_ms } else { options.subquery_step };
@@ -155,7 +159,7 @@ impl PropertyInference<'_> {
         self.properties[id.0 as usize]
     }
 
-    fn of(&self, id: ExprId, context: StepContext) -> Result<VectorProperties, Entangled> {
+    fn of(&self, id: ExprId, context: StepContext) -> Result<VectorProperties, StepDependency> {
         match self.ast.expr(id) {
             Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Ok(VectorProperties::PLAIN),
             Expr::Vector(vs) => {
@@ -175,7 +179,7 @@ impl PropertyInference<'_> {
         }
     }
 
-    fn binary(&self, b: &Binary) -> Result<VectorProperties, Entangled> {
+    fn binary(&self, b: &Binary) -> Result<VectorProperties, StepDependency> {
         let is_vector = |id: ExprId| self.ast.value_type(id) == ValueType::Vector;
         let (l, r) = (self.get(b.lhs), self.get(b.rhs));
         let renamed = changes_meaning(b.op) || b.return_bool;
@@ -195,17 +199,17 @@ impl PropertyInference<'_> {
         }
     }
 
-    fn aggregate(&self, a: &Aggregate) -> Result<VectorProperties, Entangled> {
+    fn aggregate(&self, a: &Aggregate) -> Result<VectorProperties, StepDependency> {
         use AggregateOp as A;
         let input = self.get(a.expr);
         let validates_param = matches!(a.op, A::Topk | A::Bottomk | A::Limitk | A::LimitRatio | A::Quantile);
         if validates_param && !a.param.is_some_and(|param| self.is_literal(param)) {
-            return Err(Entangled::Parameter);
+            return Err(StepDependency::Parameter);
         }
         let keeps_name = !a.without && a.grouping.iter().any(|name| is_reserved(name));
         let groups = if keeps_name { MetricNameCount::Many } else { MetricNameCount::None };
         match a.op {
-            A::Limitk | A::Stddev | A::Stdvar if !input.ordered => Err(Entangled::Order),
+            A::Limitk | A::Stddev | A::Stdvar if !input.ordered => Err(StepDependency::Order),
             A::Topk | A::Bottomk | A::Limitk | A::LimitRatio => Ok(input.grouped(input.names)),
             A::CountValues => Ok(input.grouped(MetricNameCount::Many)),
             _ => Ok(input.grouped(groups)),
@@ -220,25 +224,27 @@ impl PropertyInference<'_> {
         }
     }
 
-    fn call(&self, call: &Call, context: StepContext) -> Result<VectorProperties, Entangled> {
+    fn call(&self, call: &Call, context: StepContext) -> Result<VectorProperties, StepDependency> {
         use FunctionName as F;
         let is_series = |id: &ExprId| matches!(self.ast.value_type(*id), ValueType::Vector | ValueType::Matrix);
         let Some(arg) = call.args.iter().copied().find(is_series) else {
             return match call.function.id {
-                F::Start | F::End | F::Range | F::Step => Err(Entangled::Range),
+                F::Start | F::End | F::Range | F::Step => Err(StepDependency::Range),
                 _ => Ok(VectorProperties::PLAIN),
             };
         };
         let input = self.get(arg);
         match call.function.id {
-            F::Info => Err(Entangled::Names),
+            F::Info => Err(StepDependency::Names),
             F::Scalar | F::Absent | F::AbsentOverTime => Ok(VectorProperties::PLAIN),
             F::LastOverTime | F::FirstOverTime => Ok(input),
             F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => {
                 VectorProperties { hints: false, ..input }.nameless()
             }
             // In a subquery, these warn unless there is only one inner step, which depends on the range.
-            F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if context.in_subquery => Err(Entangled::Range),
+            F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if context.in_subquery => {
+                Err(StepDependency::Range)
+            }
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc => Ok(input.grouped(input.names)),
             F::LabelReplace | F::LabelJoin => {
                 let target = call.args.get(1).map(|id| self.ast.expr(self.ast.unwrap_parens(*id)));
@@ -251,12 +257,16 @@ impl PropertyInference<'_> {
             }
             F::HistogramCount | F::HistogramSum | F::HistogramAvg => {
                 let direct = matches!(self.ast.expr(self.ast.unwrap_parens(arg)), Expr::Vector(_));
-                if input.hints && !direct { Err(Entangled::Hints) } else { input.nameless() }
+                if input.hints && !direct { Err(StepDependency::Hints) } else { input.nameless() }
             }
             _ => input.nameless(),
         }
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::StepDependency as Entangled;
 
 #[cfg(test)]
 mod tests {
@@ -264,7 +274,7 @@ mod tests {
     use crate::model::StepGrid;
     use crate::promql::{ParseOptions, fold_durations, parse};
 
-    fn of(query: &str) -> Result<i64, Entangled> {
+    fn of(query: &str) -> Result<i64, StepDependency> {
         let mut ast = parse(query, ParseOptions::all()).unwrap();
         fold_durations(&mut ast, &StepGrid { start: 0, end: 600_000, step: 60_000 }).unwrap();
         reach(&ast, 60_000, PlanOptions { lookback: 300_000, subquery_step: 60_000, share: true })
@@ -298,7 +308,7 @@ mod tests {
 
     #[test]
     fn entangled_queries_report_the_reason() {
-        use Entangled as E;
+        use StepDependency as E;
         for (query, reason) in [
             ("m @ 5", E::Range),
             ("sum(rate(m[5m] @ end()))", E::Range),

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{Matcher, Stopped, TimeRange};
+use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 
 /// Memory budget shared by all queries of the node.
@@ -104,7 +104,7 @@ impl QueryBudget {
     }
 
     /// Returns a cancellation check for regex matchers.
-    pub fn stopped(&self) -> Stopped {
+    pub fn stopped(&self) -> CancelCheck {
         let cancel = self.cancel.clone();
         Arc::new(move || cancel.check().is_err())
     }

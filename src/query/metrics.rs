@@ -16,7 +16,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::active::{ActiveQuery, QueryKind};
-use crate::promql::stepwise::Entangled;
+use crate::promql::stepwise::StepDependency;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct QueryLabels {
@@ -55,7 +55,7 @@ pub enum BypassReason {
     /// Tenant limits hide some of the samples that the steps read.
     Hidden,
     /// The steps cannot be evaluated independently.
-    Entangled(Entangled),
+    Entangled(StepDependency),
 }
 
 impl EncodeLabelValue for BypassReason {

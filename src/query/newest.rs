@@ -11,7 +11,7 @@ use super::active::{JobOutput, QueryJob};
 use super::budget::BatchedCharge;
 use super::frontend::Queries;
 use crate::error::Error;
-use crate::model::{Columns, Histogram, Labels, Matcher, Sight, TimeRange, is_stale};
+use crate::model::{Columns, Histogram, Labels, Matcher, SampleSelection, TimeRange, is_stale};
 use crate::promql::exec::column::Sample;
 use crate::promql::source::{SampleCursor, SelectRequest, Source};
 
@@ -33,7 +33,7 @@ impl Queries {
         now: i64,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
-        let sight = Sight::newest(TimeRange::new(start, now));
+        let sight = SampleSelection::newest(TimeRange::new(start, now));
         self.job(job, None, move |querier, active, runtime| {
             let source = querier.source(active);
             let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();

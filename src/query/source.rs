@@ -40,7 +40,7 @@ use crate::block::{self, PackedSeries};
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::meta::shard_group;
-use crate::model::{Matcher, Sight, TenantId};
+use crate::model::{Matcher, SampleSelection, TenantId};
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::raft::GroupId;
 use crate::store::FetchStats;
@@ -75,11 +75,11 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
         let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
-        let sight = Sight { range, ..request.sight };
+        let selection = SampleSelection { range, ..request.sight };
         let matchers = cancellable(&request.matchers, budget);
         let mut charges = BatchedCharge::new(budget);
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-            head.select_within(matchers, sight, |one| charges.charge((one.bytes() + SERIES_BYTES) as u64))
+            head.select_within(matchers, selection, |one| charges.charge((one.bytes() + SERIES_BYTES) as u64))
         };
         let query = HeadQuery { tenant, want: HeadPartKind::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
@@ -89,7 +89,7 @@ impl Querier {
         }
         if !blocks.is_empty() {
             // Boxed, like other rare paths, to keep the future of every select small.
-            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, sight, local), budget)).await?;
+            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, selection, local), budget)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
@@ -104,7 +104,7 @@ impl Querier {
         &self,
         gathered: &mut SeriesCollector,
         blocks: Vec<Arc<Block>>,
-        (matchers, sight, local): (&[Matcher], Sight, &LocalShards),
+        (matchers, selection, local): (&[Matcher], SampleSelection, &LocalShards),
         budget: &QueryBudget,
     ) -> Result<(), Error> {
         let only = &local.only;
@@ -116,7 +116,7 @@ impl Querier {
                 budget.charge(bytes as u64).map_err(block::Error::Refused)
             };
             let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
-            let found = reader.select_hashes(matchers, sight, wanted, &admit).await.map_err(storage_error)?;
+            let found = reader.select_hashes(matchers, selection, wanted, &admit).await.map_err(storage_error)?;
             // The memory needed for decoding is known only now.
             let shared = found.first().map_or(0, PackedSeries::shared_bytes);
             let each = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;

@@ -12,7 +12,7 @@ use openraft_rt::deterministic_rng::DeterministicRng;
 
 use crate::env::rng;
 
-type Seeded = DeterministicRng<TokioRuntime>;
+type SeededRuntime = DeterministicRng<TokioRuntime>;
 
 /// The runtime of all groups.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = <Seeded as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = <SeededRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -61,7 +61,7 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         // openraft draws only a few numbers per group and election, so a new generator per draw is cheap enough.
-        let drawn = Seeded::scope(rng::random_u64(), async { Seeded::thread_rng() }).now_or_never();
+        let drawn = SeededRuntime::scope(rng::random_u64(), async { SeededRuntime::thread_rng() }).now_or_never();
         drawn.unwrap_or_else(|| unreachable!("BUG: the future is always ready"))
     }
 

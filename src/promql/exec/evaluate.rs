@@ -8,31 +8,31 @@
 
 use super::EngineOptions;
 use super::aggregation::partial::Partials;
-use super::calls::call::{self, Call};
+use super::calls::call::{self, EvaluatedCall};
 use super::calls::info::info;
 use super::calls::range::{self, RangeFunction};
 use super::column::{Column, ScalarColumn, Series, Value, Vector};
 use super::control::{Budget, CancelToken};
 use super::error::Error;
-use super::operators::binary::Elements;
+use super::operators::binary::ElementwiseOp;
 use super::operators::join::Join;
 use super::operators::set::set_operation;
 use super::pipeline::helpers::Helpers;
 use super::pipeline::reader::{RangeSamples, read_all};
 use super::pipeline::stage::Stage;
 use super::pipeline::stream::{
-    Context, Pipeline, Ranked, as_stored, as_they_come, in_label_order, in_reading_order, per_step,
+    Context, Pipeline, RankedSeries, as_stored, as_they_come, in_label_order, in_reading_order, per_step,
 };
-use super::pipeline::work::{Leaf, NameRemoval, Rules};
+use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
 use super::result::RangeSeries;
-use super::shared::{Fetched, Said, Values};
+use super::shared::{AnnotationRecorder, FetchedSeries, ValueStore};
 use crate::model::{Columns, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::functions::window::ABSENT;
 use crate::promql::functions::{math, time};
 use crate::promql::histogram::variance;
 use crate::promql::operator::BinaryOp;
-use crate::promql::plan::{NodeId, Op, Pick, Plan, RangeInput, RangeVector};
+use crate::promql::plan::{NodeId, Op, Plan, RangeInput, RangeVector, SelectorOutput};
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
 
@@ -40,15 +40,15 @@ use crate::promql::source::SelectedSeries;
 pub struct Evaluation<'a> {
     pub(super) plan: &'a Plan,
     options: EngineOptions,
-    values: Values,
-    fetched: Fetched,
+    values: ValueStore,
+    fetched: FetchedSeries,
     pub(super) budget: Budget,
     /// Samples and bytes held in `values`.
     retained: (usize, usize),
     cancel: &'a CancelToken,
     helpers: &'a Helpers,
     pub(super) notes: Annotations,
-    shared_notes: Said,
+    shared_notes: AnnotationRecorder,
     pub(super) removal: NameRemoval,
     pub(super) entangled: bool,
     /// Partial aggregation results from other cluster nodes.
@@ -66,9 +66,9 @@ impl<'a> Evaluation<'a> {
         notes: Annotations,
     ) -> Self {
         let removal = if options.delayed_name_removal { NameRemoval::Delayed } else { NameRemoval::AtOnce };
-        let (values, fetched) = (Values::new(plan), Fetched::new(plan, sets));
+        let (values, fetched) = (ValueStore::new(plan), FetchedSeries::new(plan, sets));
         let retained = (0, plan.nodes.len() * size_of::<Option<Value>>());
-        let (shared_notes, entangled, partials) = (Said::default(), false, Partials::default());
+        let (shared_notes, entangled, partials) = (AnnotationRecorder::default(), false, Partials::default());
         Self {
             plan,
             options,
@@ -150,7 +150,7 @@ impl<'a> Evaluation<'a> {
                 if op.is_set() {
                     return Ok(Value::Vector(set_operation(*op, lhs, rhs, matching, steps, &mut self.budget)?.into()));
                 }
-                let elements = Elements { op: *op, return_bool: *return_bool, span: node.span };
+                let elements = ElementwiseOp { op: *op, return_bool: *return_bool, span: node.span };
                 let join = Join { elements, matching, removal: self.removal, steps };
                 Ok(Value::Vector(join.eval(lhs, rhs, &mut self.notes, &mut self.budget)?.into()))
             }
@@ -212,7 +212,7 @@ impl<'a> Evaluation<'a> {
         ids.iter().map(|id| self.scalar(*id)).collect()
     }
 
-    fn stored(&mut self, request: usize) -> Vec<Ranked> {
+    fn stored(&mut self, request: usize) -> Vec<RankedSeries> {
         as_stored(self.fetched.take(request))
     }
 
@@ -224,7 +224,8 @@ impl<'a> Evaluation<'a> {
         let spans = args.iter().map(|a| plan.span(*a)).collect();
         let node = plan.node(id);
         let (span, grid, removal) = (node.span, node.grid, self.removal);
-        let call = Call { function, args: values, spans, span, grid, instant: grid.start == grid.end, removal };
+        let call =
+            EvaluatedCall { function, args: values, spans, span, grid, instant: grid.start == grid.end, removal };
         call.eval(&mut self.notes, &mut self.budget)
     }
 
@@ -245,7 +246,7 @@ impl<'a> Evaluation<'a> {
             }
             break match &node.op {
                 // With start timestamps disabled, the result is empty.
-                Op::Select { pick: Pick::StartTimestamp, .. } if !self.options.use_start_timestamps => {
+                Op::Select { pick: SelectorOutput::StartTimestamp, .. } if !self.options.use_start_timestamps => {
                     (Leaf::Ready, Vec::new())
                 }
                 Op::Select { request, windows, pick } => {
@@ -258,12 +259,12 @@ impl<'a> Evaluation<'a> {
         stages.reverse();
         let options = self.options;
         let (with_starts, type_labels) = (options.use_start_timestamps, options.type_and_unit_labels);
-        let rules = Rules { removal: self.removal, with_starts, type_labels };
+        let rules = SeriesOptions { removal: self.removal, with_starts, type_labels };
         Ok(Pipeline::new((leaf, series), at, stages, rules))
     }
 
     /// Takes the series of an evaluated node as pipeline input, unchanged.
-    fn ready(&mut self, id: NodeId) -> Result<Vec<Ranked>, Error> {
+    fn ready(&mut self, id: NodeId) -> Result<Vec<RankedSeries>, Error> {
         match self.take_over(id)? {
             Value::Vector(v) => Ok(as_they_come(v.series)),
             _ => Err(Error::query("BUG: operand is not an instant vector")),
@@ -275,7 +276,7 @@ impl<'a> Evaluation<'a> {
         function: FunctionName,
         range: &RangeVector,
         params: &[NodeId],
-    ) -> Result<(Leaf, Vec<Ranked>), Error> {
+    ) -> Result<(Leaf, Vec<RankedSeries>), Error> {
         // Annotations of `quantile_over_time` point at its first argument, the quantile.
         let first = params.first().filter(|_| function == FunctionName::QuantileOverTime);
         let span = first.map_or(range.span, |p| self.plan.span(*p));

@@ -52,7 +52,7 @@ use super::ast::Ast;
 use super::duration::folded;
 use super::plan::{self, Fragment, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
-use super::stepwise::{self, Entangled};
+use super::stepwise::{self, StepDependency};
 use crate::model::StepGrid;
 use aggregation::partial::{Partial, Partials};
 use control::{Budget, CancelToken, Limits, Meter};
@@ -157,12 +157,12 @@ impl Engine {
 
     /// Returns how far after a step its newest input sample can lie, in milliseconds. Fails with the reason if the
     /// steps of the range query cannot be evaluated independently.
-    pub fn reach(&self, ast: &Ast, grid: StepGrid) -> Result<i64, Entangled> {
+    pub fn reach(&self, ast: &Ast, grid: StepGrid) -> Result<i64, StepDependency> {
         if self.options.delayed_name_removal {
-            return Err(Entangled::Names);
+            return Err(StepDependency::Names);
         }
         // Planning reports the folding error itself.
-        let ast = folded(ast, &grid).map_err(|_| Entangled::Range)?;
+        let ast = folded(ast, &grid).map_err(|_| StepDependency::Range)?;
         stepwise::reach(&ast, grid.step, self.plan_options())
     }
 

@@ -24,20 +24,20 @@ struct UseCounted<T> {
 }
 
 /// Stores node values until they are consumed.
-pub struct Values {
+pub struct ValueStore {
     kept: Vec<Option<UseCounted<Value>>>,
     /// Uses beyond the first.
     extra_uses: HashMap<NodeId, u32>,
 }
 
 /// A value handed to a consumer.
-pub struct Taken {
+pub struct ConsumedValue {
     pub value: Value,
     /// This was the last use, so the value is no longer stored.
     pub last: bool,
 }
 
-impl Values {
+impl ValueStore {
     pub fn new(plan: &Plan) -> Self {
         let kept = (0..plan.nodes.len()).map(|_| None).collect();
         Self { kept, extra_uses: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
@@ -55,21 +55,21 @@ impl Values {
     }
 
     /// Consumes one use of a value.
-    pub fn take(&mut self, id: NodeId) -> Option<Taken> {
+    pub fn take(&mut self, id: NodeId) -> Option<ConsumedValue> {
         let entry = &mut self.kept[id.0 as usize];
         let kept = entry.as_mut()?;
         kept.uses -= 1;
         if kept.uses > 0 {
-            return Some(Taken { value: kept.inner.clone(), last: false });
+            return Some(ConsumedValue { value: kept.inner.clone(), last: false });
         }
-        entry.take().map(|kept| Taken { value: kept.inner, last: true })
+        entry.take().map(|kept| ConsumedValue { value: kept.inner, last: true })
     }
 }
 
 /// Fetched series, indexed by request.
-pub struct Fetched(Vec<Option<UseCounted<Vec<SelectedSeries>>>>);
+pub struct FetchedSeries(Vec<Option<UseCounted<Vec<SelectedSeries>>>>);
 
-impl Fetched {
+impl FetchedSeries {
     /// `sets` has one entry per request of the plan.
     pub fn new(plan: &Plan, sets: Vec<Vec<SelectedSeries>>) -> Self {
         let mut uses = vec![0; sets.len()];
@@ -94,7 +94,7 @@ impl Fetched {
 
 /// Records the annotations of shared subexpressions for replay.
 #[derive(Default)]
-pub struct Said {
+pub struct AnnotationRecorder {
     /// Index of the next entry of [`Plan::shared`].
     next: usize,
     /// Stack of subexpressions being evaluated, each with the annotations raised before it.
@@ -102,7 +102,7 @@ pub struct Said {
     recorded: HashMap<NodeId, Annotations>,
 }
 
-impl Said {
+impl AnnotationRecorder {
     /// Call before evaluating node `at`: starts recording for the subexpressions that begin there.
     pub fn begin(&mut self, plan: &Plan, at: NodeId, notes: &mut Annotations) {
         while let Some(shared) = plan.shared.get(self.next).filter(|s| s.begin == at) {
@@ -128,6 +128,16 @@ impl Said {
         }
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::AnnotationRecorder as Said;
+#[doc(hidden)]
+pub use self::ConsumedValue as Taken;
+#[doc(hidden)]
+pub use self::FetchedSeries as Fetched;
+#[doc(hidden)]
+pub use self::ValueStore as Values;
 
 #[cfg(test)]
 mod tests {

@@ -1,13 +1,13 @@
 //! `rate`, `increase`, `delta` and interpolation of native histograms for `anchored` and `smoothed` selectors.
 //!
-//! *Invariants:* edge values are chosen as for floats (`rate::Extended`): samples around the window, or interpolated
+//! *Invariants:* edge values are chosen as for floats (`rate::ExtendedRate`): samples around the window, or interpolated
 //! points. Interpolation across a reset starts from zero, so that reset is not corrected for a second time.
 //!
 //! *Not here:* windows without such modifiers (`histogram_range`).
 
 use std::borrow::Cow;
 
-use super::histogram_range::{Counter, Finding, Findings, HistogramPoints, Mixed, add};
+use super::histogram_range::{Counter, Finding, Findings, HistogramPoints, MixedSchemas, add};
 use super::rate::anchor;
 use super::window::Window;
 use crate::model::{Histogram, ResetHint};
@@ -20,9 +20,9 @@ pub fn interpolate(
     t: i64,
     reset: bool,
     found: &mut Findings,
-) -> Result<Histogram, Mixed> {
+) -> Result<Histogram, MixedSchemas> {
     if left.1.is_custom() != right.1.is_custom() {
-        return Err(Mixed::Inside);
+        return Err(MixedSchemas::Inside);
     }
     let fraction = (t - left.0) as f64 / (right.0 - left.0) as f64;
     if reset {
@@ -37,7 +37,7 @@ pub fn interpolate(
 
 /// `rate`, `increase` or `delta`.
 #[derive(Debug, Clone, Copy)]
-pub struct Extended {
+pub struct ExtendedHistogramRate {
     /// Whether to correct for counter resets.
     pub counter: bool,
     /// Seconds to divide by; 0 for none.
@@ -46,7 +46,7 @@ pub struct Extended {
     pub smoothed: bool,
 }
 
-impl Extended {
+impl ExtendedHistogramRate {
     /// Indexes of the first and last sample to use from `ts`, which covers the window and the lookback around it;
     /// `None` if the window has no value.
     pub fn bounds(self, ts: &[i64], window: Window) -> Option<(usize, usize)> {
@@ -92,7 +92,7 @@ impl Extended {
         (first, last): (usize, usize),
         window: Window,
         found: &mut Findings,
-    ) -> Result<Accumulator<f64>, Mixed> {
+    ) -> Result<Accumulator<f64>, MixedSchemas> {
         let gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
         if self.counter {
             found.add_if(points.hs[first..=last].iter().any(|h| gauge(h)), Finding::NotCounter);
@@ -124,6 +124,10 @@ impl Extended {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ExtendedHistogramRate as Extended;
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -141,7 +145,7 @@ mod tests {
         let mut counter = Counter::default();
         counter.scan(points);
         let window = Window { start, end, t: end, step: 0 };
-        let extended = Extended { counter: true, per: 0.0, smoothed };
+        let extended = ExtendedHistogramRate { counter: true, per: 0.0, smoothed };
         extended.eval(&counter, points, (0, hs.len()), window, &mut Findings::default()).map(|h| h.count)
     }
 
@@ -156,7 +160,7 @@ mod tests {
             let start = (seed % 53) as i64 - 5;
             let window = Window { start, end: start + 1 + (seed % 17) as i64, t: 0, step: 0 };
             for smoothed in [false, true] {
-                let mut floats = rate::Extended { counter: true, per: 0.0, smoothed };
+                let mut floats = rate::ExtendedRate { counter: true, per: 0.0, smoothed };
                 let points = Points { ts: &ts, vs: &vs, starts: &[] };
                 let float = Kernel::eval(&mut floats, points, 0, ts.len(), window);
                 let histogram = increase(smoothed, &samples, window.start, window.end);

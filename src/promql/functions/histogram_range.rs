@@ -11,8 +11,8 @@ use std::sync::Arc;
 use super::rate::{is_start_overlap, is_start_reset};
 use super::window::{Points, Window};
 use crate::model::{Histogram, ResetHint};
-use crate::promql::histogram::accumulator::Added;
-use crate::promql::histogram::{Accumulator, Compensated, Mean, detect_reset, divided, same};
+use crate::promql::histogram::accumulator::AdditionFlags;
+use crate::promql::histogram::{Accumulator, Compensated, HistogramMean, detect_reset, divided, same};
 
 /// Native histograms of one series: no stale markers, no floats.
 #[derive(Debug, Clone, Copy)]
@@ -174,7 +174,7 @@ impl Rate {
             1 => Ok(Accumulator::of(first)),
             _ => self.difference(counter, points, lo, hi, &mut own).and_then(|mut difference| {
                 if from_start {
-                    add(&mut difference, first, 1.0, &mut own).map_err(|_| Mixed::AtEdges)?;
+                    add(&mut difference, first, 1.0, &mut own).map_err(|_| MixedSchemas::AtEdges)?;
                 }
                 Ok(difference)
             }),
@@ -183,7 +183,7 @@ impl Rate {
             Ok(difference) => difference,
             Err(mixed) => {
                 // Other findings are reported only if the mismatch is at the edges.
-                if mixed == Mixed::AtEdges {
+                if mixed == MixedSchemas::AtEdges {
                     found.merge(own);
                 }
                 found.add(Finding::MixedSchemas);
@@ -207,7 +207,7 @@ impl Rate {
         lo: usize,
         hi: usize,
         found: &mut Findings,
-    ) -> Result<Accumulator<f64>, Mixed> {
+    ) -> Result<Accumulator<f64>, MixedSchemas> {
         let (first, last) = (&points.hs[lo], &points.hs[hi - 1]);
         let gauges = [first, last].map(|h| h.reset_hint == ResetHint::Gauge);
         found.add_if(self.counter && gauges.contains(&true), Finding::NotCounter);
@@ -219,7 +219,7 @@ impl Rate {
         let base = if second_is_reset { &empty } else { &**first };
         let mut out = Accumulator::of(last);
         if last.is_custom() != base.is_custom() {
-            return Err(Mixed::AtEdges);
+            return Err(MixedSchemas::AtEdges);
         }
         // Reduce first, so that zero buckets are reconciled at the result's resolution.
         out.reduce_to(base.schema);
@@ -227,7 +227,7 @@ impl Rate {
             for h in &points.hs[lo + 1..hi - 1] {
                 found.add_if(h.reset_hint == ResetHint::Gauge, Finding::NotCounter);
                 if h.is_custom() != base.is_custom() {
-                    return Err(Mixed::Inside);
+                    return Err(MixedSchemas::Inside);
                 }
                 out.reduce_to(h.schema);
             }
@@ -274,7 +274,7 @@ impl Rate {
 
 /// Where in a window exponential and custom buckets were mixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mixed {
+pub enum MixedSchemas {
     /// In the first and last samples; other findings are still reported.
     AtEdges,
     /// Elsewhere; other findings are suppressed.
@@ -290,8 +290,13 @@ struct SampledInterval {
 }
 
 /// Adds or subtracts; resets are dealt with elsewhere, so conflicting hints do not matter.
-pub(super) fn add(to: &mut Accumulator<f64>, h: &Histogram, sign: f64, found: &mut Findings) -> Result<(), Mixed> {
-    let Added { bounds_reconciled, .. } = to.add(h, sign).map_err(|_| Mixed::Inside)?;
+pub(super) fn add(
+    to: &mut Accumulator<f64>,
+    h: &Histogram,
+    sign: f64,
+    found: &mut Findings,
+) -> Result<(), MixedSchemas> {
+    let AdditionFlags { bounds_reconciled, .. } = to.add(h, sign).map_err(|_| MixedSchemas::Inside)?;
     let finding = if sign < 0.0 { Finding::ReconciledSubtraction } else { Finding::ReconciledAddition };
     found.add_if(bounds_reconciled, finding);
     Ok(())
@@ -325,7 +330,7 @@ pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<H
     let (mut own, mut hints) = (Findings::default(), HintsSeen::default());
     hs.iter().for_each(|h| hints.see(h.reset_hint));
     own.add_if(hints.conflict(), Finding::ConflictingResets);
-    let mut take = |added: Result<Added, _>| match added {
+    let mut take = |added: Result<AdditionFlags, _>| match added {
         Ok(added) => {
             own.add_if(added.bounds_reconciled, Finding::ReconciledAggregation);
             true
@@ -341,7 +346,7 @@ pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<H
         let mut total = Accumulator::<Compensated>::of(first);
         rest.iter().all(|h| take(total.add(h, 1.0))).then(|| total.finish())
     } else {
-        let mut mean = Mean::of(first);
+        let mut mean = HistogramMean::of(first);
         rest.iter().all(|h| take(mean.push(h))).then(|| mean.finish())
     };
     found.merge(own);
@@ -350,13 +355,13 @@ pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<H
 
 /// `resets` and `changes` for series that may interleave floats and histograms.
 #[derive(Debug, Clone, Default)]
-pub struct Transitions {
+pub struct MixedTransitions {
     ts: Vec<i64>,
     /// Indexes into `ts` of the samples that are a reset or change.
     at: Vec<u32>,
 }
 
-impl Transitions {
+impl MixedTransitions {
     /// Scans a series for resets if `resets`, otherwise for changes.
     pub fn scan(&mut self, resets: bool, floats: Points<'_>, histograms: HistogramPoints<'_>) {
         self.ts.clear();
@@ -393,7 +398,7 @@ impl Transitions {
         upto(past_end).saturating_sub(upto(first + 1)) as f64
     }
 
-    /// Like [`Transitions::count`], but includes the newest sample in `(before, start]`. Returns `None` if there is no
+    /// Like [`MixedTransitions::count`], but includes the newest sample in `(before, start]`. Returns `None` if there is no
     /// sample in `(start, end]`.
     pub fn count_anchored(&self, before: i64, start: i64, end: i64) -> Option<f64> {
         let first = self.ts.partition_point(|t| *t <= start);
@@ -411,6 +416,12 @@ fn float_differs(resets: bool, points: Points<'_>, i: usize) -> bool {
     let (ts, starts) = (points.ts, points.starts);
     b < a || (!starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]))
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::MixedSchemas as Mixed;
+#[doc(hidden)]
+pub use self::MixedTransitions as Transitions;
 
 #[cfg(test)]
 mod tests;

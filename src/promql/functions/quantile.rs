@@ -39,7 +39,7 @@ pub fn quantile(q: f64, values: &mut [f64]) -> f64 {
 
 /// A bucket of a classic histogram.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Bucket {
+pub struct ClassicBucket {
     /// Upper bound (`le`).
     pub upper: f64,
     /// Cumulative count of observations.
@@ -48,7 +48,7 @@ pub struct Bucket {
 
 /// Corrections made to force bucket counts to be monotonic.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Repair {
+pub struct MonotonicityRepair {
     /// Lowest repaired bound.
     pub min: f64,
     /// Highest repaired bound.
@@ -58,7 +58,7 @@ pub struct Repair {
 }
 
 /// The `q`-quantile of unsorted buckets, and any monotonicity corrections.
-pub fn bucket_quantile(q: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Repair>) {
+pub fn bucket_quantile(q: f64, buckets: &mut Vec<ClassicBucket>) -> (f64, Option<MonotonicityRepair>) {
     if q.is_nan() {
         return (f64::NAN, None);
     }
@@ -98,7 +98,7 @@ pub fn bucket_quantile(q: f64, buckets: &mut Vec<Bucket>) -> (f64, Option<Repair
 }
 
 /// The fraction of observations between `lower` and `upper`.
-pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64 {
+pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
     if !sort_and_merge(buckets) {
         return f64::NAN;
     }
@@ -140,7 +140,7 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<Bucket>) -> f64
 }
 
 /// Sorts buckets and merges those with equal bounds; returns `false` if the highest bound is not +Inf.
-fn sort_and_merge(buckets: &mut Vec<Bucket>) -> bool {
+fn sort_and_merge(buckets: &mut Vec<ClassicBucket>) -> bool {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(Ordering::Equal));
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
         return false;
@@ -156,10 +156,10 @@ fn sort_and_merge(buckets: &mut Vec<Bucket>) -> bool {
 }
 
 /// Forces counts to be monotonic. Rounding errors are fixed silently; larger corrections are reported.
-fn repair(buckets: &mut [Bucket]) -> Option<Repair> {
+fn repair(buckets: &mut [ClassicBucket]) -> Option<MonotonicityRepair> {
     const TOLERANCE: f64 = 1e-12;
     let mut previous = buckets[0].count;
-    let mut repair: Option<Repair> = None;
+    let mut repair: Option<MonotonicityRepair> = None;
     for b in &mut buckets[1..] {
         let current = b.count;
         if current == previous {
@@ -171,7 +171,7 @@ fn repair(buckets: &mut [Bucket]) -> Option<Repair> {
         }
         if current < previous {
             let diff = previous - current;
-            let r = repair.get_or_insert(Repair { min: b.upper, max: b.upper, diff });
+            let r = repair.get_or_insert(MonotonicityRepair { min: b.upper, max: b.upper, diff });
             (r.max, r.diff) = (b.upper, r.diff.max(diff));
             b.count = previous;
             continue;
@@ -180,6 +180,12 @@ fn repair(buckets: &mut [Bucket]) -> Option<Repair> {
     }
     repair
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ClassicBucket as Bucket;
+#[doc(hidden)]
+pub use self::MonotonicityRepair as Repair;
 
 #[cfg(test)]
 mod tests {
@@ -195,8 +201,9 @@ mod tests {
 
     #[test]
     fn reports_forced_monotonicity() {
-        let of =
-            |counts: &[(f64, f64)]| counts.iter().map(|&(upper, count)| Bucket { upper, count }).collect::<Vec<_>>();
+        let of = |counts: &[(f64, f64)]| {
+            counts.iter().map(|&(upper, count)| ClassicBucket { upper, count }).collect::<Vec<_>>()
+        };
         let (v, repair) = bucket_quantile(0.5, &mut of(&[(1.0, 10.0), (2.0, 8.0), (f64::INFINITY, 20.0)]));
         assert_eq!((v, repair.map(|r| (r.min, r.diff))), (1.0, Some((2.0, 2.0))));
         assert!(bucket_quantile(0.5, &mut of(&[(1.0, 10.0), (2.0, 20.0)])).0.is_nan());

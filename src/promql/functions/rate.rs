@@ -84,7 +84,7 @@ impl Resets {
 
 /// `rate`, `increase` and `delta`.
 #[derive(Clone)]
-pub struct Extrapolated {
+pub struct ExtrapolatedRate {
     counter: bool,
     /// Seconds to divide by; 0 for none.
     per: f64,
@@ -93,7 +93,7 @@ pub struct Extrapolated {
     extrapolation: Extrapolation,
 }
 
-impl Extrapolated {
+impl ExtrapolatedRate {
     fn new(counter: bool, per: f64) -> Self {
         Self {
             counter,
@@ -118,7 +118,7 @@ impl Extrapolated {
     }
 }
 
-impl Kernel for Extrapolated {
+impl Kernel for ExtrapolatedRate {
     fn begin(&mut self, points: Points<'_>) {
         if self.counter {
             self.resets.scan(points);
@@ -224,7 +224,7 @@ fn factor(sampled: f64, to_start: f64, to_end: f64, per: f64) -> f64 {
 /// `rate`, `increase` and `delta` for `anchored` and `smoothed` selectors. Instead of extrapolating, edge values are
 /// taken or interpolated from the samples around the window's edges.
 #[derive(Clone)]
-pub struct Extended {
+pub struct ExtendedRate {
     /// Counter (correct for resets) rather than gauge.
     pub counter: bool,
     /// Seconds to divide by; 0 for none.
@@ -244,7 +244,7 @@ pub(super) fn anchor(ts: &[i64], start: i64) -> usize {
     ts[..ts.len() - 1].partition_point(|t| *t <= start).saturating_sub(1)
 }
 
-impl Kernel for Extended {
+impl Kernel for ExtendedRate {
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, window: Window) -> f64 {
         let (ts, vs) = (&points.ts[lo..hi], &points.vs[lo..hi]);
         let mut first = anchor(ts, window.start);
@@ -287,12 +287,12 @@ impl Kernel for Extended {
 
 /// `irate` and `idelta`: the last two samples.
 #[derive(Clone)]
-pub struct Instant {
+pub struct InstantRate {
     /// `irate` rather than `idelta`.
     pub rate: bool,
 }
 
-impl Kernel for Instant {
+impl Kernel for InstantRate {
     #[inline(always)]
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, _window: Window) -> f64 {
         if hi - lo < 2 {
@@ -362,6 +362,14 @@ impl Kernel for Transitions {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ExtendedRate as Extended;
+#[doc(hidden)]
+pub use self::ExtrapolatedRate as Extrapolated;
+#[doc(hidden)]
+pub use self::InstantRate as Instant;
+
 #[cfg(test)]
 mod tests {
     use super::super::window::{is_absent, run};
@@ -380,28 +388,28 @@ mod tests {
     #[test]
     fn rate_extrapolates_to_both_edges() {
         let samples: Vec<(i64, f64)> = (0..=10).map(|i| (i * 60_000, i as f64 * 60.0)).collect();
-        assert_eq!(one(Extrapolated::rate(300_000), &samples, 600_000, 300_000), 1.0);
-        assert_eq!(one(Extrapolated::increase(), &samples, 630_000, 300_000), 300.0);
+        assert_eq!(one(ExtrapolatedRate::rate(300_000), &samples, 600_000, 300_000), 1.0);
+        assert_eq!(one(ExtrapolatedRate::increase(), &samples, 630_000, 300_000), 300.0);
     }
 
     #[test]
     fn counter_resets_add_what_was_lost() {
         let samples = [(0, 10.0), (60_000, 20.0), (120_000, 5.0), (180_000, 8.0)];
         // 8 − 20 + 20 over (0, 180 s], extrapolated from 120 s to 180 s but not below zero.
-        let got = one(Extrapolated::increase(), &samples, 180_000, 180_000);
+        let got = one(ExtrapolatedRate::increase(), &samples, 180_000, 180_000);
         assert_eq!(got, 8.0 * (120.0 + 60.0) / 120.0);
         assert_eq!(one(Transitions::new(true, false), &samples, 180_000, 240_000), 1.0);
     }
 
     #[test]
     fn a_single_sample_yields_no_rate() {
-        assert!(is_absent(one(Extrapolated::rate(60_000), &[(0, 1.0)], 0, 60_000)));
-        assert!(is_absent(one(Instant { rate: true }, &[(0, 1.0)], 0, 60_000)));
+        assert!(is_absent(one(ExtrapolatedRate::rate(60_000), &[(0, 1.0)], 0, 60_000)));
+        assert!(is_absent(one(InstantRate { rate: true }, &[(0, 1.0)], 0, 60_000)));
     }
 
     #[test]
     fn anchored_reset_corrections_are_summed_separately() {
-        let kernel = Extended { counter: true, per: 60.0, smoothed: false };
+        let kernel = ExtendedRate { counter: true, per: 60.0, smoothed: false };
         let points = [(0, 5.0), (15_000, -0.1), (30_000, -0.2)];
         assert_eq!(one(kernel, &points, 30_000, 60_000), (-0.2 - 5.0 + (5.0 + -0.1)) / 60.0);
     }
@@ -438,7 +446,7 @@ mod tests {
         let windows =
             Windows { grid: StepGrid::instant(30_000), offset: 0, range: 30_000, at: None, before: 0, after: 0 };
         let mut out = [0.0];
-        run(&mut Extrapolated::increase(), points, &windows, &mut out);
+        run(&mut ExtrapolatedRate::increase(), points, &windows, &mut out);
         assert_eq!(out[0], 0.9 - 0.2 + 0.2);
         assert_ne!(out[0], 0.9);
     }
@@ -451,10 +459,10 @@ mod tests {
         let grid = StepGrid { start: -5000, end: 210_000, step: 1500 };
         let windows = Windows { grid, offset: 0, range: 7000, at: None, before: 0, after: 0 };
         let mut fast = vec![0.0; grid.len()];
-        run(&mut Extrapolated::increase(), points, &windows, &mut fast);
+        run(&mut ExtrapolatedRate::increase(), points, &windows, &mut fast);
         for (i, t) in grid.iter().enumerate() {
             let samples: Vec<_> = ts.iter().copied().zip(vs.iter().copied()).collect();
-            let slow = one(Extrapolated::increase(), &samples, t, 7000);
+            let slow = one(ExtrapolatedRate::increase(), &samples, t, 7000);
             assert_eq!(fast[i].to_bits(), slow.to_bits(), "step {t}");
         }
     }

@@ -6,7 +6,7 @@
 //! *Not here:* means (`mean`), plain and compensated addition (`cell`).
 
 use super::cell::Cell;
-use super::side::{Coarser, Side, coarser, steps};
+use super::side::{SchemaReduction, Side, coarser, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::histogram::CUSTOM_BUCKETS_SCHEMA;
 use crate::model::{Histogram, ResetHint};
@@ -17,7 +17,7 @@ pub struct IncompatibleSchemas;
 
 /// Conditions of an addition that the caller may report as annotations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Added {
+pub struct AdditionFlags {
     /// One operand has the hint `Reset` and the other `NotReset`.
     pub hints_clash: bool,
     /// Custom bounds differed and were reduced to their intersection.
@@ -55,7 +55,7 @@ impl<C: Cell> Accumulator<C> {
     }
 
     /// Adds a histogram, or subtracts it (`sign` is −1).
-    pub fn add(&mut self, h: &Histogram, sign: f64) -> Result<Added, IncompatibleSchemas> {
+    pub fn add(&mut self, h: &Histogram, sign: f64) -> Result<AdditionFlags, IncompatibleSchemas> {
         let custom = self.schema == CUSTOM_BUCKETS_SCHEMA;
         if custom != h.is_custom() {
             return Err(IncompatibleSchemas);
@@ -76,7 +76,7 @@ impl<C: Cell> Accumulator<C> {
         } else {
             self.add_exponential(h, sign);
         }
-        Ok(Added { hints_clash, bounds_reconciled })
+        Ok(AdditionFlags { hints_clash, bounds_reconciled })
     }
 
     fn add_exponential(&mut self, h: &Histogram, sign: f64) {
@@ -86,8 +86,8 @@ impl<C: Cell> Accumulator<C> {
         let by = steps(h.schema, self.schema);
         // Skip buckets that were merged into the zero bucket.
         let cells = |spans, counts, skip| indexed(spans, counts).skip(skip).map(|(at, c)| (at, C::of(c)));
-        self.positive.add(Coarser::of(cells(&h.positive_spans, &h.positive, zero.positive), by), sign);
-        self.negative.add(Coarser::of(cells(&h.negative_spans, &h.negative, zero.negative), by), sign);
+        self.positive.add(SchemaReduction::of(cells(&h.positive_spans, &h.positive, zero.positive), by), sign);
+        self.negative.add(SchemaReduction::of(cells(&h.negative_spans, &h.negative, zero.negative), by), sign);
     }
 
     /// Lowers the resolution to that of `schema`, if it is higher.
@@ -251,3 +251,7 @@ fn merge_into_zero<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, w
     }
     merged
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::AdditionFlags as Added;

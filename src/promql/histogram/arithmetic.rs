@@ -4,13 +4,13 @@
 //!
 //! *Not here:* compensated sums (`accumulator` with `Compensated` cells), means (`mean`).
 
-use super::accumulator::{Accumulator, Added, IncompatibleSchemas};
+use super::accumulator::{Accumulator, AdditionFlags, IncompatibleSchemas};
 use super::side::Side;
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The sum or difference of two histograms.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Combined {
+pub struct CombinedHistogram {
     /// The result, without empty buckets.
     pub histogram: Histogram,
     /// One operand has the hint `Reset` and the other `NotReset`.
@@ -20,19 +20,19 @@ pub struct Combined {
 }
 
 /// `a + b`.
-pub fn add(a: &Histogram, b: &Histogram) -> Result<Combined, IncompatibleSchemas> {
+pub fn add(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, IncompatibleSchemas> {
     combine(a, b, 1.0)
 }
 
 /// `a - b`; the caller must set the result's reset hint.
-pub fn sub(a: &Histogram, b: &Histogram) -> Result<Combined, IncompatibleSchemas> {
+pub fn sub(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, IncompatibleSchemas> {
     combine(a, b, -1.0)
 }
 
-fn combine(a: &Histogram, b: &Histogram, sign: f64) -> Result<Combined, IncompatibleSchemas> {
+fn combine(a: &Histogram, b: &Histogram, sign: f64) -> Result<CombinedHistogram, IncompatibleSchemas> {
     let mut out = Accumulator::<f64>::of(a);
-    let Added { hints_clash, bounds_reconciled } = out.add(b, sign)?;
-    Ok(Combined { histogram: out.finish(), hints_clash, bounds_reconciled })
+    let AdditionFlags { hints_clash, bounds_reconciled } = out.add(b, sign)?;
+    Ok(CombinedHistogram { histogram: out.finish(), hints_clash, bounds_reconciled })
 }
 
 /// The histogram with all counts and the sum multiplied; a negative factor makes it a gauge.
@@ -114,6 +114,10 @@ fn same_spans(a: &[Span], b: &[Span]) -> bool {
     a == b || folded(a).eq(folded(b))
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::CombinedHistogram as Combined;
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::{custom, of};
@@ -145,7 +149,7 @@ mod tests {
     #[test]
     fn combines_at_the_common_bounds() {
         let combined = sub(&custom(&[1.0, 2.0, 4.0], &[1.0, 2.0, 3.0, 4.0]), &custom(&[2.0, 3.0], &[1.0, 1.0, 1.0]));
-        let Combined { histogram, bounds_reconciled, .. } = combined.unwrap();
+        let CombinedHistogram { histogram, bounds_reconciled, .. } = combined.unwrap();
         assert!(bounds_reconciled);
         assert_eq!((histogram.custom_values, histogram.positive), (vec![2.0], vec![2.0, 5.0]));
         assert_eq!(add(&custom(&[1.0], &[1.0]), &of(0, 0, &[1.0])), Err(IncompatibleSchemas));

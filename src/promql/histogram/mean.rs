@@ -2,14 +2,14 @@
 //!
 //! *Invariants:* the sum is compensated and divided at the end. If it would overflow, an incremental mean takes over.
 
-use super::accumulator::{Accumulator, Added, IncompatibleSchemas};
+use super::accumulator::{Accumulator, AdditionFlags, IncompatibleSchemas};
 use super::arithmetic::divided;
 use super::cell::Compensated;
 use crate::model::Histogram;
 
 /// A running mean.
 #[derive(Debug, Clone)]
-pub struct Mean {
+pub struct HistogramMean {
     /// The sum, or the mean once the sum would overflow.
     total: Accumulator<Compensated>,
     count: f64,
@@ -18,13 +18,13 @@ pub struct Mean {
     magnitude: f64,
 }
 
-impl Mean {
+impl HistogramMean {
     /// The mean of one histogram.
     pub fn of(h: &Histogram) -> Self {
         Self { total: Accumulator::of(h), count: 1.0, incremental: false, magnitude: magnitude(h) }
     }
 
-    pub fn push(&mut self, h: &Histogram) -> Result<Added, IncompatibleSchemas> {
+    pub fn push(&mut self, h: &Histogram) -> Result<AdditionFlags, IncompatibleSchemas> {
         self.count += 1.0;
         if !self.incremental {
             self.magnitude += magnitude(h);
@@ -61,3 +61,7 @@ fn magnitude(h: &Histogram) -> f64 {
     let buckets = h.positive.iter().chain(&h.negative);
     [h.zero_count, h.count, h.sum].iter().chain(buckets).fold(0.0, |m, v| m.max(v.abs()))
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::HistogramMean as Mean;

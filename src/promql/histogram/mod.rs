@@ -17,13 +17,17 @@ pub mod text;
 pub mod trim;
 
 pub use accumulator::{Accumulator, IncompatibleSchemas};
-pub use arithmetic::{Combined, add, compacted, divided, same, scaled, sub};
+pub use arithmetic::{CombinedHistogram, add, compacted, divided, same, scaled, sub};
 pub use cell::Compensated;
-pub use mean::Mean;
+pub use mean::HistogramMean;
 pub use quantile::{NanObservations, fraction, quantile, variance};
 pub use reset::detect_reset;
 pub use text::text;
-pub use trim::{Keep, trimmed};
+pub use trim::{TrimSide, trimmed};
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::{CombinedHistogram as Combined, HistogramMean as Mean, TrimSide as Keep};
 
 #[cfg(test)]
 mod tests {

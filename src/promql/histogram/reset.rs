@@ -3,7 +3,7 @@
 //! *Invariants:* nothing is allocated unless custom bounds differ.
 
 use super::accumulator::{WidenedZeroBucket, zero_of};
-use super::side::{Coarser, steps};
+use super::side::{SchemaReduction, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
 
@@ -37,7 +37,7 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
     let by = steps(before.schema, h.schema);
     let outside = |(at, _): &(i32, f64)| exponential_bound(*at, h.schema) > h.zero_threshold;
     let now = |spans, counts| indexed(spans, counts).skip_while(move |c| !outside(c));
-    let then = |spans, counts| Coarser::of(indexed(spans, counts), by).skip_while(move |c| !outside(c));
+    let then = |spans, counts| SchemaReduction::of(indexed(spans, counts), by).skip_while(move |c| !outside(c));
     shrank(now(&h.positive_spans, &h.positive), then(&before.positive_spans, &before.positive))
         || shrank(now(&h.negative_spans, &h.negative), then(&before.negative_spans, &before.negative))
 }

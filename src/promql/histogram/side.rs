@@ -131,19 +131,19 @@ pub fn coarser(at: i32, by: u32) -> i32 {
 }
 
 /// An iterator that reduces buckets to a schema `by` steps coarser, summing those that merge.
-pub struct Coarser<I: Iterator> {
+pub struct SchemaReduction<I: Iterator> {
     inner: Peekable<I>,
     by: u32,
 }
 
-impl<C: Cell, I: Iterator<Item = (i32, C)>> Coarser<I> {
+impl<C: Cell, I: Iterator<Item = (i32, C)>> SchemaReduction<I> {
     /// `inner` must be sorted by index.
     pub fn of(inner: I, by: u32) -> Self {
         Self { inner: inner.peekable(), by }
     }
 }
 
-impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for Coarser<I> {
+impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for SchemaReduction<I> {
     type Item = (i32, C);
 
     #[inline]
@@ -159,6 +159,10 @@ impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for Coarser<I> {
         Some((at, cell))
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::SchemaReduction as Coarser;
 
 #[cfg(test)]
 mod tests {
@@ -179,7 +183,7 @@ mod tests {
     fn coarser_buckets_add_up() {
         // Buckets −1 and 0 end at 2^-1/2 and 1, 1 and 2 at √2 and 2.
         let fine = [(-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0)];
-        assert_eq!(Coarser::of(fine.into_iter(), 1).collect::<Vec<_>>(), [(0, 3.0), (1, 12.0)]);
+        assert_eq!(SchemaReduction::of(fine.into_iter(), 1).collect::<Vec<_>>(), [(0, 3.0), (1, 12.0)]);
         let mut own = side(&fine);
         own.remap(|at| coarser(at, 1));
         assert_eq!(own, side(&[(0, 3.0), (1, 12.0)]));

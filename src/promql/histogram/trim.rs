@@ -2,6 +2,8 @@
 //!
 //! *Invariants:* a bucket entirely on one side is kept or dropped in full. The bucket that contains the value is
 //! interpolated as in `histogram_fraction`. If anything was removed, count and sum are re-estimated from the buckets.
+//!
+//! *Not here:* applying the operators to vectors (`exec::operators::binary`).
 
 use super::arithmetic::compacted;
 use super::quantile::fraction_below;
@@ -10,7 +12,7 @@ use crate::model::buckets::{Bucket, indexed, negative, positive, zero};
 
 /// Which observations to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keep {
+pub enum TrimSide {
     /// Observations below the value (`</`).
     Below,
     /// Observations above the value (`>/`).
@@ -36,11 +38,11 @@ impl RetainedTotals {
 }
 
 /// The histogram with the observations on one side of `at`.
-pub fn trimmed(h: &Histogram, at: f64, keep: Keep) -> Histogram {
+pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
     let (mut out, mut retained) = (h.clone(), RetainedTotals::default());
     let kept = |b: &Bucket, geometric: f64| {
-        let whole = if keep == Keep::Below { b.upper <= at } else { b.lower >= at };
-        let split = if keep == Keep::Below { b.lower < at } else { b.upper > at };
+        let whole = if keep == TrimSide::Below { b.upper <= at } else { b.lower >= at };
+        let split = if keep == TrimSide::Below { b.lower < at } else { b.upper > at };
         match (whole, split) {
             (true, _) => Some((b.count, middle(b.lower, b.upper, geometric))),
             (false, true) => Some(divide(b, at, keep, geometric)),
@@ -75,7 +77,7 @@ pub fn trimmed(h: &Histogram, at: f64, keep: Keep) -> Histogram {
 }
 
 /// The retained count and midpoint of the bucket that contains `at`.
-fn divide(b: &Bucket, at: f64, keep: Keep, geometric: f64) -> (f64, f64) {
+fn divide(b: &Bucket, at: f64, keep: TrimSide, geometric: f64) -> (f64, f64) {
     if b.lower == f64::NEG_INFINITY || b.upper == f64::INFINITY {
         return divide_infinite(b, at, keep);
     }
@@ -89,32 +91,34 @@ fn divide(b: &Bucket, at: f64, keep: Keep, geometric: f64) -> (f64, f64) {
         b.count * fraction_below(b, at)
     };
     match keep {
-        Keep::Below => (below, middle(b.lower, at, geometric)),
-        Keep::Above => (b.count - below, middle(at, b.upper, geometric)),
+        TrimSide::Below => (below, middle(b.lower, at, geometric)),
+        TrimSide::Above => (b.count - below, middle(at, b.upper, geometric)),
     }
 }
 
 /// An infinite bucket cannot be interpolated, so it is kept in full if its infinite end is on the retained side, and
 /// dropped otherwise. The exception is a lowest bucket with a positive upper bound, which is assumed to start at 0.
-fn divide_infinite(b: &Bucket, at: f64, keep: Keep) -> (f64, f64) {
+fn divide_infinite(b: &Bucket, at: f64, keep: TrimSide) -> (f64, f64) {
     let finite = |v: f64| if v.is_infinite() { 0.0 } else { v };
     if b.lower != f64::NEG_INFINITY {
-        let stays = keep == Keep::Above && at >= b.lower;
+        let stays = keep == TrimSide::Above && at >= b.lower;
         return if stays { (b.count, at) } else { (0.0, finite(b.lower)) };
     }
     let bounded = b.upper != f64::INFINITY;
     match keep {
-        Keep::Below if at >= b.upper => (b.count, 0.0),
-        Keep::Below if at > 0.0 && b.upper > 0.0 && bounded => (b.count * at / b.upper, at / 2.0),
-        Keep::Below if b.upper <= 0.0 => (b.count, at),
-        Keep::Above if at <= b.lower => (b.count, 0.0),
-        Keep::Above if at >= 0.0 && b.upper > at && bounded => (b.count * (1.0 - at / b.upper), (at + b.upper) / 2.0),
+        TrimSide::Below if at >= b.upper => (b.count, 0.0),
+        TrimSide::Below if at > 0.0 && b.upper > 0.0 && bounded => (b.count * at / b.upper, at / 2.0),
+        TrimSide::Below if b.upper <= 0.0 => (b.count, at),
+        TrimSide::Above if at <= b.lower => (b.count, 0.0),
+        TrimSide::Above if at >= 0.0 && b.upper > at && bounded => {
+            (b.count * (1.0 - at / b.upper), (at + b.upper) / 2.0)
+        }
         _ => (0.0, finite(b.upper)),
     }
 }
 
 /// The retained count and midpoint of the zero bucket, which is one-sided if all other observations have one sign.
-fn zero_bucket(h: &Histogram, at: f64, keep: Keep) -> (f64, f64) {
+fn zero_bucket(h: &Histogram, at: f64, keep: TrimSide) -> (f64, f64) {
     let mut b = zero(h);
     let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
     match (any(&h.negative), any(&h.positive)) {
@@ -124,13 +128,13 @@ fn zero_bucket(h: &Histogram, at: f64, keep: Keep) -> (f64, f64) {
     }
     let width = b.upper - b.lower;
     match keep {
-        Keep::Below if at <= b.lower => (0.0, 0.0),
+        TrimSide::Below if at <= b.lower => (0.0, 0.0),
         // Must precede the next arm, so that a zero-width bucket counts as above its own value.
-        Keep::Above if at <= b.lower => (b.count, (b.lower + b.upper) / 2.0),
-        Keep::Above if at >= b.upper => (0.0, 0.0),
-        Keep::Below if at >= b.upper => (b.count, (b.lower + b.upper) / 2.0),
-        Keep::Below => (b.count * ((at - b.lower) / width), (b.lower + at) / 2.0),
-        Keep::Above => (b.count * ((b.upper - at) / width), (at + b.upper) / 2.0),
+        TrimSide::Above if at <= b.lower => (b.count, (b.lower + b.upper) / 2.0),
+        TrimSide::Above if at >= b.upper => (0.0, 0.0),
+        TrimSide::Below if at >= b.upper => (b.count, (b.lower + b.upper) / 2.0),
+        TrimSide::Below => (b.count * ((at - b.lower) / width), (b.lower + at) / 2.0),
+        TrimSide::Above => (b.count * ((b.upper - at) / width), (at + b.upper) / 2.0),
     }
 }
 
@@ -146,6 +150,10 @@ fn middle(lower: f64, upper: f64, geometric: f64) -> f64 {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::TrimSide as Keep;
+
 #[cfg(test)]
 mod tests {
     use super::super::tests::{custom, of};
@@ -154,15 +162,15 @@ mod tests {
     #[test]
     fn a_zero_bucket_without_width_lies_above_its_value() {
         let h = Histogram { zero_count: 2.0, count: 2.0, sum: 0.5, ..Histogram::default() };
-        assert_eq!(trimmed(&h, 0.0, Keep::Above), h);
-        assert_eq!(trimmed(&h, 0.0, Keep::Below).count, 0.0);
+        assert_eq!(trimmed(&h, 0.0, TrimSide::Above), h);
+        assert_eq!(trimmed(&h, 0.0, TrimSide::Below).count, 0.0);
     }
 
     #[test]
     fn both_sides_add_up_to_the_original_count() {
         let h = Histogram { zero_count: 2.0, zero_threshold: 0.5, count: 12.0, ..of(0, 1, &[3.0, 4.0, 3.0]) };
         for at in [-1.0, 0.0, 0.25, 0.5, 1.0, 1.7, 2.0, 5.0, 8.0, 9.0] {
-            let (below, above) = (trimmed(&h, at, Keep::Below), trimmed(&h, at, Keep::Above));
+            let (below, above) = (trimmed(&h, at, TrimSide::Below), trimmed(&h, at, TrimSide::Above));
             assert!((below.count + above.count - 12.0).abs() < 1e-12, "{at}");
         }
     }
@@ -170,8 +178,8 @@ mod tests {
     #[test]
     fn untouched_histograms_keep_count_and_sum() {
         let h = Histogram { sum: 77.0, ..custom(&[5.0], &[1.0, 2.0]) };
-        assert_eq!(trimmed(&h, f64::INFINITY, Keep::Below), h);
-        assert_eq!(trimmed(&h, 5.0, Keep::Below).count, 1.0);
-        assert!(trimmed(&h, f64::NAN, Keep::Above).positive.is_empty());
+        assert_eq!(trimmed(&h, f64::INFINITY, TrimSide::Below), h);
+        assert_eq!(trimmed(&h, 5.0, TrimSide::Below).count, 1.0);
+        assert!(trimmed(&h, f64::NAN, TrimSide::Above).positive.is_empty());
     }
 }

@@ -9,9 +9,9 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use super::invariant::{self, Invariance};
-use super::{NodeId, Op, Pick, Plan, PlanNode, PlanOptions, RangeInput, RangeVector, share, totals};
+use super::{NodeId, Op, Plan, PlanNode, PlanOptions, RangeInput, RangeVector, SelectorOutput, share, totals};
 use crate::model::labels::METRIC_NAME;
-use crate::model::{Glances, Labels, LabelsBuilder, MatchOp, Matcher, Sight, StepGrid, TimeRange};
+use crate::model::{Labels, LabelsBuilder, MatchOp, Matcher, ReadWindows, SampleSelection, StepGrid, TimeRange};
 use crate::promql::ast::{Ast, At, Binary, Expr, ExprId, Shift, Subquery, VectorSelector};
 use crate::promql::functions::window::Windows;
 use crate::promql::operator::AggregateOp;
@@ -133,7 +133,7 @@ impl PlanBuilder<'_> {
             Expr::Paren(inner) => self.tasks.push(PlanTask::Visit(*inner, grid)),
             Expr::Unary { negative: false, expr } => self.tasks.push(PlanTask::Visit(*expr, grid)),
             Expr::Vector(vs) => {
-                let pick = if vs.smoothed { Pick::Smoothed } else { Pick::Value };
+                let pick = if vs.smoothed { SelectorOutput::Smoothed } else { SelectorOutput::Value };
                 self.select(vs, grid, span, pick);
             }
             Expr::Unary { expr, .. } => {
@@ -181,8 +181,8 @@ impl PlanBuilder<'_> {
             return self.push(Op::Number(value), grid, span);
         }
         let pick = match call.function.id {
-            FunctionName::Timestamp => Some(Pick::Timestamp),
-            FunctionName::StartTimestamp => Some(Pick::StartTimestamp),
+            FunctionName::Timestamp => Some(SelectorOutput::Timestamp),
+            FunctionName::StartTimestamp => Some(SelectorOutput::StartTimestamp),
             _ => None,
         };
         if let (Some(pick), Some(arg)) = (pick, call.args.first())
@@ -246,9 +246,10 @@ impl PlanBuilder<'_> {
             range = TimeRange::new(0, -1);
         }
         let length = windows.before.saturating_add(windows.range).saturating_add(windows.after);
-        let glances = Glances { end: first.saturating_add(windows.after), every: windows.grid.step, length, newest };
+        let read_windows =
+            ReadWindows { end: first.saturating_add(windows.after), every: windows.grid.step, length, newest };
         // Adjacent or overlapping windows leave no samples to skip.
-        let glances = (newest || length < windows.grid.step).then_some(glances);
+        let read_windows = (newest || length < windows.grid.step).then_some(read_windows);
         let conditions = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
         let number = match self.request_indexes.entry((conditions, range)) {
@@ -257,22 +258,25 @@ impl PlanBuilder<'_> {
                 *known.get()
             }
             Entry::Vacant(free) => {
-                requests.push(SelectRequest { matchers: matchers.to_vec(), sight: Sight { range, windows: glances } });
+                requests.push(SelectRequest {
+                    matchers: matchers.to_vec(),
+                    sight: SampleSelection { range, windows: read_windows },
+                });
                 *free.insert(requests.len() - 1)
             }
         };
-        if requests[number].sight.windows != glances {
+        if requests[number].sight.windows != read_windows {
             requests[number].sight.windows = None;
         }
         number
     }
 
-    fn select(&mut self, vs: &VectorSelector, grid: StepGrid, span: Span, pick: Pick) {
+    fn select(&mut self, vs: &VectorSelector, grid: StepGrid, span: Span, pick: SelectorOutput) {
         let mut windows = self.windows(&vs.shift, grid, self.options.lookback);
-        if pick == Pick::Smoothed {
+        if pick == SelectorOutput::Smoothed {
             windows.after = self.options.lookback;
         }
-        let request = self.request(&vs.matchers, &vs.shift, &windows, pick != Pick::Smoothed);
+        let request = self.request(&vs.matchers, &vs.shift, &windows, pick != SelectorOutput::Smoothed);
         self.push(Op::Select { request, windows, pick }, grid, span);
     }
 
@@ -351,7 +355,7 @@ impl PlanBuilder<'_> {
         }
         let windows = self.windows(&shift, grid, self.options.lookback);
         let request = self.request(&info_matchers, &shift, &windows, true);
-        self.push(Op::Select { request, windows, pick: Pick::InfoTimestamp }, grid, ast.span(args[0]));
+        self.push(Op::Select { request, windows, pick: SelectorOutput::InfoTimestamp }, grid, ast.span(args[0]));
         Op::Info { input, info: self.pop(), matchers }
     }
 

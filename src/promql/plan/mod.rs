@@ -71,7 +71,7 @@ pub struct Plan {
     /// Deduplicated storage requests; nodes refer to them by index.
     pub requests: Vec<SelectRequest>,
     /// The targets of [`Op::Same`], sorted by `begin`, larger subtrees first.
-    pub shared: Vec<Shared>,
+    pub shared: Vec<SharedNode>,
     /// The query's text: spans point into it.
     pub text: Arc<str>,
 }
@@ -89,7 +89,7 @@ pub struct PlanNode {
 
 /// A node whose value is used more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shared {
+pub struct SharedNode {
     /// First node of the subtree.
     pub begin: NodeId,
     /// The node whose value is reused.
@@ -100,7 +100,7 @@ pub struct Shared {
 
 /// The value a selector yields at each step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pick {
+pub enum SelectorOutput {
     /// The newest sample within the lookback.
     Value,
     /// The timestamp of that sample in seconds (`timestamp(selector)`).
@@ -151,7 +151,7 @@ pub enum Op {
         request: usize,
         /// Steps and lookback.
         windows: Windows,
-        pick: Pick,
+        pick: SelectorOutput,
     },
     /// A range vector as the result of an instant query.
     Matrix(RangeVector),
@@ -266,3 +266,9 @@ fn is_series_wise(function: FunctionName) -> bool {
         || matches!(function, F::HistogramCount | F::HistogramSum | F::HistogramAvg)
         || matches!(function, F::HistogramStddev | F::HistogramStdvar)
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::SelectorOutput as Pick;
+#[doc(hidden)]
+pub use self::SharedNode as Shared;

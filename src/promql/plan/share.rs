@@ -12,7 +12,7 @@
 
 use std::collections::HashMap;
 
-use super::{NodeId, Op, Pick, Plan, PlanNode, RangeInput, RangeVector, Shared};
+use super::{NodeId, Op, Plan, PlanNode, RangeInput, RangeVector, SelectorOutput, SharedNode};
 use crate::model::{Matcher, StepGrid};
 use crate::promql::ast::Matching;
 use crate::promql::functions::window::Windows;
@@ -90,16 +90,19 @@ impl Sharing {
     }
 
     /// The reused nodes, sorted by subtree start.
-    fn shared(&self) -> Vec<Shared> {
+    fn shared(&self) -> Vec<SharedNode> {
         let mut uses: HashMap<NodeId, u32> = HashMap::new();
         for node in &self.nodes {
             if let Op::Same(of) = node.op {
                 *uses.entry(of).or_default() += 1;
             }
         }
-        let of =
-            |(root, again): (NodeId, u32)| Shared { begin: NodeId(self.subtrees[root.0 as usize].begin), root, again };
-        let mut shared: Vec<Shared> = uses.into_iter().map(of).collect();
+        let of = |(root, again): (NodeId, u32)| SharedNode {
+            begin: NodeId(self.subtrees[root.0 as usize].begin),
+            root,
+            again,
+        };
+        let mut shared: Vec<SharedNode> = uses.into_iter().map(of).collect();
         shared.sort_by_key(|s| (s.begin, std::cmp::Reverse(s.root)));
         shared
     }
@@ -213,7 +216,7 @@ impl PlanNodeKey {
         self.grid(grid).number(*offset).number(*range).optional(*at).number(*before).number(*after)
     }
 
-    fn pick(&mut self, pick: Pick) -> &mut Self {
+    fn pick(&mut self, pick: SelectorOutput) -> &mut Self {
         self.tag(pick as u8)
     }
 

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* dropping the buckets (`exec::reader`).
 
-use super::{Op, Pick, Plan, RangeInput};
+use super::{Op, Plan, RangeInput, SelectorOutput};
 use crate::promql::operator::BinaryOp;
 use crate::promql::signature::FunctionName;
 
@@ -26,7 +26,7 @@ pub(super) fn mark(plan: &mut Plan) {
         let op = &mut plan.nodes[i].op;
         let enough = of_this.totals && !of_this.buckets;
         match op {
-            Op::Select { pick, .. } if enough && *pick == Pick::Value => *pick = Pick::Totals,
+            Op::Select { pick, .. } if enough && *pick == SelectorOutput::Value => *pick = SelectorOutput::Totals,
             Op::RangeCall { range, .. } if enough => range.totals = matches!(range.input, RangeInput::Stored(_)),
             _ => {}
         }
@@ -75,7 +75,7 @@ mod tests {
         let plan =
             build(&ast, StepGrid::instant(0), PlanOptions { lookback: 300_000, subquery_step: 60_000, share: false });
         let of = |op: &Op| match op {
-            Op::Select { pick, .. } => Some(*pick == Pick::Totals),
+            Op::Select { pick, .. } => Some(*pick == SelectorOutput::Totals),
             Op::RangeCall { range, .. } if matches!(range.input, RangeInput::Stored(_)) => Some(range.totals),
             _ => None,
         };

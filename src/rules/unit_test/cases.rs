@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::super::yaml::{self, YamlDecoder, YamlNode};
 use crate::model::Labels;
 use crate::promql::parse_metric;
-use crate::promql::series_values::{Written, parse_values};
+use crate::promql::series_values::{ParsedValue, parse_values};
 
 const DEFAULT_INTERVAL_MS: i64 = 60_000;
 
@@ -174,7 +174,7 @@ pub(super) fn parse_labels(text: &str) -> Result<Labels, String> {
 }
 
 /// Parses an input series into its labels and one optional sample per interval.
-pub(super) fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<Written>>), String> {
+pub(super) fn parse_series((labels, values): &(String, String)) -> Result<(Labels, Vec<Option<ParsedValue>>), String> {
     let series = parse_labels(labels).map_err(|e| format!("input series {labels:?}: {e}"))?;
     Ok((series, parse_values(values).map_err(|e| format!("values of {labels}: {e}"))?))
 }

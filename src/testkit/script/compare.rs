@@ -13,7 +13,7 @@ use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 use crate::promql::histogram::compacted;
 use crate::promql::memory::Point;
-use crate::promql::series_values::Written;
+use crate::promql::series_values::ParsedValue;
 
 const EPSILON: f64 = 1e-6;
 
@@ -48,7 +48,7 @@ fn histograms_equal(want: &Histogram, got: &Histogram, with_hint: bool) -> bool 
         && (!with_hint || want.reset_hint == got.reset_hint)
 }
 
-fn check_sample(labels: &Labels, want: &Written, got: &Sample) -> Result<(), String> {
+fn check_sample(labels: &Labels, want: &ParsedValue, got: &Sample) -> Result<(), String> {
     let same = match (&want.point, got) {
         (Point::Float(a), Sample::Float(b)) => floats_equal(*a, *b),
         (Point::Histogram(a), Sample::Histogram(b)) => histograms_equal(a, b, want.has_hint),

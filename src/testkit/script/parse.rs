@@ -11,7 +11,7 @@ use regex::Regex;
 use crate::model::time::parse_duration_ms;
 use crate::model::{Labels, StepGrid};
 use crate::promql::parse_metric;
-use crate::promql::series_values::{Written, parse_starts, parse_values};
+use crate::promql::series_values::{ParsedValue, parse_starts, parse_values};
 
 /// A command and the 1-based line it begins on.
 #[derive(Debug, Clone)]
@@ -43,7 +43,7 @@ pub(crate) struct Load {
 pub(crate) struct LoadSeries {
     pub labels: Labels,
     /// One entry per step; `None` is a gap.
-    pub points: Vec<Option<Written>>,
+    pub points: Vec<Option<ParsedValue>>,
     /// Start timestamps in milliseconds relative to the samples; empty if the script gives none.
     pub starts: Vec<Option<i64>>,
 }
@@ -84,7 +84,7 @@ pub struct ExpectedAnnotations {
 pub struct ExpectedSeries {
     pub labels: Labels,
     /// One entry per step; `None` is a gap.
-    pub points: Vec<Option<Written>>,
+    pub points: Vec<Option<ParsedValue>>,
 }
 
 /// When a query is evaluated.

@@ -49,7 +49,7 @@ pub struct Aggregation {
 
 /// The rank and partition of a series.
 #[derive(Debug, Clone, Copy)]
-pub struct Place {
+pub struct SeriesPosition {
     /// Position in label order.
     pub rank: u32,
     /// The storage partition that holds the series.
@@ -96,7 +96,13 @@ impl Aggregation {
 
     /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
     /// absent.
-    pub fn push(&mut self, series: &Series, place: Place, nameless: bool, budget: &mut Budget) -> Result<(), Error> {
+    pub fn push(
+        &mut self,
+        series: &Series,
+        place: SeriesPosition,
+        nameless: bool,
+        budget: &mut Budget,
+    ) -> Result<(), Error> {
         let rank = place.rank;
         self.keys.write(&mut self.buf, &series.labels, nameless);
         let (n, new) = self.index.number(&self.buf, budget)?;
@@ -279,3 +285,7 @@ impl AggregationGroup {
         grown
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::SeriesPosition as Place;

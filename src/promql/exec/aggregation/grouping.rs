@@ -8,7 +8,7 @@
 //!
 //! *Not here:* the accumulators (`aggregation::aggregate`), which aggregations can be distributed (`plan::fragment`).
 
-use super::aggregate::{Aggregation, Place, key_labels};
+use super::aggregate::{Aggregation, SeriesPosition, key_labels};
 use super::partial::{End, Partial};
 use super::select_k::{SelectK, count_values};
 use crate::model::labels::quote_bytes;
@@ -86,7 +86,7 @@ impl Evaluation<'_> {
             let all = pipeline.collect_at_once(&mut self.context())?;
             for (rank, series) in (0u32..).zip(&all) {
                 self.budget.check()?;
-                aggregation.push(series, Place { rank, partition: 0 }, false, &mut self.budget)?;
+                aggregation.push(series, SeriesPosition { rank, partition: 0 }, false, &mut self.budget)?;
             }
             return Ok(None);
         }
@@ -101,7 +101,7 @@ impl Evaluation<'_> {
             let nameless = at_once && series.dropped;
             series.dropped &= !at_once;
             let partition = partitions.of(rank);
-            aggregation.push(series, Place { rank, partition }, nameless, budget)
+            aggregation.push(series, SeriesPosition { rank, partition }, nameless, budget)
         })?;
         Ok(metric)
     }

@@ -7,7 +7,7 @@ use crate::model::Histogram;
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::histogram_notes as wording;
 use crate::promql::functions::histogram_range::HintsSeen;
-use crate::promql::histogram::{Accumulator, Compensated, Mean};
+use crate::promql::histogram::{Accumulator, Compensated, HistogramMean};
 use crate::promql::position::Span;
 
 /// A running sum or mean.
@@ -18,7 +18,7 @@ pub struct HistogramCell {
 
 enum Total {
     Sum(Accumulator<Compensated>),
-    Mean(Mean),
+    Mean(HistogramMean),
     /// Exponential and custom buckets were mixed; `with_floats` is set if floats had been added by then.
     Incompatible {
         with_floats: bool,
@@ -30,7 +30,7 @@ enum Total {
 impl HistogramCell {
     /// Starts a mean if `mean`, otherwise a sum, from the first histogram.
     pub fn new(mean: bool, h: &Histogram) -> Self {
-        let total = if mean { Total::Mean(Mean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
+        let total = if mean { Total::Mean(HistogramMean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
         let mut hints = HintsSeen::default();
         hints.see(h.reset_hint);
         Self { total, hints }

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* per-series functions (`pipeline::stage`, `calls::range`), the `calls::info` function (`calls::info`).
 
-use super::classic::{Histograms, with_metric};
+use super::classic::{VectorHistograms, with_metric};
 use crate::model::number::format_g;
 use crate::model::{Labels, StepGrid};
 use crate::promql::annotations::Annotations;
@@ -23,7 +23,7 @@ use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
 /// A function call with evaluated arguments.
-pub struct Call {
+pub struct EvaluatedCall {
     pub function: FunctionName,
     pub args: Vec<Value>,
     /// One span per argument.
@@ -41,7 +41,7 @@ pub fn works_in_place(function: FunctionName) -> bool {
     matches!(function, F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc | F::LabelReplace | F::LabelJoin)
 }
 
-impl Call {
+impl EvaluatedCall {
     pub fn eval(mut self, notes: &mut Annotations, budget: &mut Budget) -> Result<Value, Error> {
         use FunctionName as F;
         match self.function {
@@ -174,10 +174,15 @@ impl Call {
         Ok(Value::Vector(Vector { series: merge_equal(series, budget)?, ordered }))
     }
 
-    fn histograms(&mut self, i: usize, notes: &mut Annotations, budget: &mut Budget) -> Result<Histograms, Error> {
+    fn histograms(
+        &mut self,
+        i: usize,
+        notes: &mut Annotations,
+        budget: &mut Budget,
+    ) -> Result<VectorHistograms, Error> {
         let vector = self.vector(i)?;
         let named = self.removal == NameRemoval::Delayed;
-        Histograms::of(vector.series, self.spans[i], named, notes, budget)
+        VectorHistograms::of(vector.series, self.spans[i], named, notes, budget)
     }
 
     /// The metric name as annotations show it.
@@ -205,7 +210,7 @@ impl Call {
 
     fn quantiles(
         &self,
-        of: &Histograms,
+        of: &VectorHistograms,
         q: &ScalarColumn,
         span: Span,
         notes: &mut Annotations,
@@ -357,3 +362,7 @@ fn open_metrics_float(v: f64) -> String {
     let plain = !text.contains(['.', 'e', 'N', 'I']);
     if plain { format!("{text}.0") } else { text }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::EvaluatedCall as Call;

@@ -13,7 +13,7 @@ use crate::promql::exec::column::{Column, Series};
 use crate::promql::exec::control::Budget;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::labels::KeyIndex;
-use crate::promql::functions::quantile::{Bucket, Repair, bucket_fraction, bucket_quantile};
+use crate::promql::functions::quantile::{ClassicBucket, MonotonicityRepair, bucket_fraction, bucket_quantile};
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::position::Span;
 
@@ -21,7 +21,7 @@ use crate::promql::position::Span;
 const BUCKET_LABEL: &str = "le";
 
 /// One classic histogram: its bucket series.
-pub struct Classic {
+pub struct ClassicHistogram {
     /// Labels without `le`.
     pub labels: Labels,
     members: Vec<(f64, usize)>,
@@ -30,24 +30,24 @@ pub struct Classic {
 }
 
 /// The native histograms of a series.
-pub struct Native {
+pub struct NativeHistograms {
     series: usize,
     /// Index of the classic histogram with the same labels.
     twin: Option<usize>,
 }
 
 /// The classic histograms of a vector, and its native ones.
-pub struct Histograms {
+pub struct VectorHistograms {
     series: Vec<Series>,
     /// Classic histograms in order of their first bucket.
-    pub classic: Vec<Classic>,
+    pub classic: Vec<ClassicHistogram>,
     /// Native histograms in order of their series.
-    pub native: Vec<Native>,
+    pub native: Vec<NativeHistograms>,
     /// Whether annotations include the metric name, which is only available with delayed name removal.
     named: bool,
 }
 
-impl Histograms {
+impl VectorHistograms {
     /// Groups the bucket series of a vector. `span` locates it in the query; `named` adds metric names to annotations.
     pub fn of(
         series: Vec<Series>,
@@ -58,13 +58,13 @@ impl Histograms {
     ) -> Result<Self, Error> {
         let keys = BucketKeys;
         let (mut index, mut buf) = (KeyIndex::default(), String::new());
-        let mut classic: Vec<Classic> = Vec::new();
+        let mut classic: Vec<ClassicHistogram> = Vec::new();
         let mut native = Vec::new();
         for (i, s) in series.iter().enumerate() {
             budget.check()?;
-            budget.hold(0, size_of::<Native>() + 2 * size_of::<(f64, usize)>())?;
+            budget.hold(0, size_of::<NativeHistograms>() + 2 * size_of::<(f64, usize)>())?;
             if !s.column.histograms.is_empty() {
-                native.push(Native { series: i, twin: None });
+                native.push(NativeHistograms { series: i, twin: None });
             }
             if s.column.values.iter().all(|v| is_absent(*v)) {
                 continue;
@@ -79,12 +79,12 @@ impl Histograms {
             let (n, new) = index.number(&buf, budget)?;
             if new {
                 let labels = Labels::from_canonical(&buf).unwrap_or_default();
-                budget.hold(0, size_of::<Classic>() + labels.heap_bytes())?;
-                classic.push(Classic { labels, members: Vec::new(), twin: None });
+                budget.hold(0, size_of::<ClassicHistogram>() + labels.heap_bytes())?;
+                classic.push(ClassicHistogram { labels, members: Vec::new(), twin: None });
             }
             classic[n].members.push((upper, i));
         }
-        for Classic { members, .. } in &mut classic {
+        for ClassicHistogram { members, .. } in &mut classic {
             // Counts of numerically equal bounds are summed, so break ties by labels for a deterministic order.
             members.sort_by(|(a, i), (b, j)| a.total_cmp(b).then_with(|| series[*i].labels.cmp(&series[*j].labels)));
         }
@@ -98,12 +98,12 @@ impl Histograms {
     }
 
     /// The labels of a series with native histograms.
-    pub fn labels(&self, native: &Native) -> &Labels {
+    pub fn labels(&self, native: &NativeHistograms) -> &Labels {
         &self.series[native.series].labels
     }
 
     /// Applies `f` to the native histogram at each step.
-    pub fn map_native(&self, native: &Native, mut f: impl FnMut(usize, &Histogram) -> f64) -> Column {
+    pub fn map_native(&self, native: &NativeHistograms, mut f: impl FnMut(usize, &Histogram) -> f64) -> Column {
         let column = &self.series[native.series].column;
         let mut out = Column::absent(column.values.len());
         for (step, h) in &column.histograms {
@@ -116,17 +116,24 @@ impl Histograms {
         out
     }
 
-    fn is_present(&self, classic: &Classic, step: usize) -> bool {
+    fn is_present(&self, classic: &ClassicHistogram, step: usize) -> bool {
         classic.members.iter().any(|(_, i)| !is_absent(self.series[*i].column.values[step]))
     }
 
     /// Fills `out` with a classic histogram's buckets at `step`; empty if it conflicts with a native histogram there.
-    pub fn buckets(&self, classic: &Classic, step: usize, out: &mut Vec<Bucket>, span: Span, notes: &mut Annotations) {
+    pub fn buckets(
+        &self,
+        classic: &ClassicHistogram,
+        step: usize,
+        out: &mut Vec<ClassicBucket>,
+        span: Span,
+        notes: &mut Annotations,
+    ) {
         out.clear();
         for (upper, i) in &classic.members {
             let count = self.series[*i].column.values[step];
             if !is_absent(count) {
-                out.push(Bucket { upper: *upper, count });
+                out.push(ClassicBucket { upper: *upper, count });
             }
         }
         let twin = classic.twin.and_then(|i| self.series[i].column.histogram(step));
@@ -141,7 +148,7 @@ impl Histograms {
     /// The quantile of a classic histogram on each step.
     pub fn quantile(
         &self,
-        classic: &Classic,
+        classic: &ClassicHistogram,
         q: impl Fn(usize) -> f64,
         times: impl Fn(usize) -> i64,
         (span, metric): (Span, &str),
@@ -164,7 +171,7 @@ impl Histograms {
     /// The fraction of observations between two bounds on each step.
     pub fn fraction(
         &self,
-        classic: &Classic,
+        classic: &ClassicHistogram,
         bounds: impl Fn(usize) -> (f64, f64),
         span: Span,
         notes: &mut Annotations,
@@ -177,7 +184,7 @@ impl Histograms {
         })
     }
 
-    fn map(&self, classic: &Classic, f: impl FnMut(usize) -> f64) -> Column {
+    fn map(&self, classic: &ClassicHistogram, f: impl FnMut(usize) -> f64) -> Column {
         let steps = classic.members.first().map_or(0, |(_, i)| self.series[*i].column.values.len());
         Column { values: (0..steps).map(f).collect(), histograms: Vec::new() }
     }
@@ -193,7 +200,7 @@ pub fn with_metric(text: String, metric: &str) -> String {
     if metric.is_empty() { text } else { format!("{text} for metric name {}", Quoted(metric)) }
 }
 
-fn note_repair(repair: Repair, t: i64, span: Span, metric: &str, notes: &mut Annotations) {
+fn note_repair(repair: MonotonicityRepair, t: i64, span: Span, metric: &str, notes: &mut Annotations) {
     let link = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
     let text = format!("input to histogram_quantile needed to be fixed for monotonicity (see {link})");
     let found =
@@ -212,3 +219,11 @@ impl BucketKeys {
         }
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ClassicHistogram as Classic;
+#[doc(hidden)]
+pub use self::NativeHistograms as Native;
+#[doc(hidden)]
+pub use self::VectorHistograms as Histograms;

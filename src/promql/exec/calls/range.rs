@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::range_histogram::{HistogramFunction, Inside};
+use super::range_histogram::{HistogramFunction, WindowContents};
 use crate::model::{Histogram, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Column;
@@ -16,7 +16,7 @@ use crate::promql::exec::error::Error;
 use crate::promql::exec::histogram_notes::start_overlap;
 use crate::promql::exec::reader::RangeSamples;
 use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Quantile, Sum, Variance};
-use crate::promql::functions::rate::{Extended, Extrapolated, Instant, Transitions, starts_overlap};
+use crate::promql::functions::rate::{ExtendedRate, ExtrapolatedRate, InstantRate, Transitions, starts_overlap};
 use crate::promql::functions::regression::{Deriv, PredictLinear, Smoothing};
 use crate::promql::functions::window::{self, ABSENT, Edges, Kernel, Points, Windows, is_absent};
 use crate::promql::plan::RangeVector;
@@ -96,16 +96,16 @@ impl RangeFunction {
         let (mut bad_quantiles, mut bad_factors) = (Vec::new(), Vec::new());
         use FunctionName as F;
         let floats: Box<dyn FloatFunction> = match function {
-            F::Rate | F::Increase | F::Delta if extended => Box::new(Extended {
+            F::Rate | F::Increase | F::Delta if extended => Box::new(ExtendedRate {
                 counter: function != F::Delta,
                 per: if function == F::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 },
                 smoothed: range.smoothed,
             }),
-            F::Rate => Box::new(Extrapolated::rate(range.windows.range)),
-            F::Increase => Box::new(Extrapolated::increase()),
-            F::Delta => Box::new(Extrapolated::delta()),
-            F::Irate => Box::new(Instant { rate: true }),
-            F::Idelta => Box::new(Instant { rate: false }),
+            F::Rate => Box::new(ExtrapolatedRate::rate(range.windows.range)),
+            F::Increase => Box::new(ExtrapolatedRate::increase()),
+            F::Delta => Box::new(ExtrapolatedRate::delta()),
+            F::Irate => Box::new(InstantRate { rate: true }),
+            F::Idelta => Box::new(InstantRate { rate: false }),
             F::Resets | F::Changes => Box::new(Transitions::new(function == F::Resets, range.anchored)),
             F::SumOverTime => Box::new(Sum),
             F::AvgOverTime => Box::new(Avg),
@@ -205,7 +205,7 @@ impl RangeFunction {
                 continue;
             }
             let float = (!is_absent(value)).then_some(value);
-            let inside = Inside { samples, floats, histograms };
+            let inside = WindowContents { samples, floats, histograms };
             let found = match self.histograms.extended() {
                 Some(extended) => self.histograms.eval_extended(extended, inside, window, start),
                 None => self.histograms.eval(inside, float, window),

@@ -11,8 +11,8 @@ use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::histogram_notes as wording;
 use crate::promql::exec::reader::RangeSamples;
-use crate::promql::functions::histogram_extended::Extended;
-use crate::promql::functions::histogram_range::{Counter, Finding, Findings, Rate, Transitions, instant, total};
+use crate::promql::functions::histogram_extended::ExtendedHistogramRate;
+use crate::promql::functions::histogram_range::{Counter, Finding, Findings, MixedTransitions, Rate, instant, total};
 use crate::promql::functions::window::{Edges, Window};
 use crate::promql::plan::RangeVector;
 use crate::promql::position::Span;
@@ -20,7 +20,7 @@ use crate::promql::signature::FunctionName;
 
 /// The samples in one window.
 #[derive(Clone, Copy)]
-pub struct Inside<'a> {
+pub struct WindowContents<'a> {
     /// All samples of the series.
     pub samples: &'a RangeSamples,
     /// Index range of the window's floats.
@@ -35,9 +35,9 @@ pub struct HistogramFunction {
     function: FunctionName,
     rate: Rate,
     /// Set for `anchored` and `smoothed` selectors.
-    extended: Option<Extended>,
+    extended: Option<ExtendedHistogramRate>,
     counter: Counter,
-    transitions: Transitions,
+    transitions: MixedTransitions,
     /// Findings for the current series.
     found: Findings,
 }
@@ -46,13 +46,13 @@ impl HistogramFunction {
     pub fn new(function: FunctionName, range: &RangeVector) -> Self {
         let per = if function == FunctionName::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 };
         let counter = function != FunctionName::Delta;
-        let extended = Extended { counter, per, smoothed: range.smoothed };
+        let extended = ExtendedHistogramRate { counter, per, smoothed: range.smoothed };
         Self {
             function,
             rate: Rate { counter, per },
             extended: (range.anchored || range.smoothed).then_some(extended),
             counter: Counter::default(),
-            transitions: Transitions::default(),
+            transitions: MixedTransitions::default(),
             found: Findings::default(),
         }
     }
@@ -80,12 +80,12 @@ impl HistogramFunction {
     /// Evaluates one window of an `anchored` or `smoothed` selector, with samples from `before` on.
     pub fn eval_extended(
         &mut self,
-        extended: Extended,
-        inside: Inside<'_>,
+        extended: ExtendedHistogramRate,
+        inside: WindowContents<'_>,
         window: Window,
         before: i64,
     ) -> Option<Sample> {
-        let Inside { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = inside;
         if matches!(self.function, FunctionName::Resets | FunctionName::Changes) {
             return self.transitions.count_anchored(before, window.start, window.end).map(Sample::Float);
         }
@@ -100,14 +100,14 @@ impl HistogramFunction {
     }
 
     /// Returns `Some` for `anchored` and `smoothed` selectors.
-    pub fn extended(&self) -> Option<Extended> {
+    pub fn extended(&self) -> Option<ExtendedHistogramRate> {
         self.extended
     }
 
     /// Evaluates one window; `float` is the function's result over the floats alone.
-    pub fn eval(&mut self, inside: Inside<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
+    pub fn eval(&mut self, inside: WindowContents<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
         use FunctionName as F;
-        let Inside { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = inside;
         let mixed = floats.lo < floats.hi;
         let histogram = |h| Sample::Histogram(Arc::new(h));
         match self.function {
@@ -139,9 +139,9 @@ impl HistogramFunction {
     }
 
     /// The first or last sample, or its time.
-    fn edge(&self, inside: Inside<'_>, mixed: bool) -> Sample {
+    fn edge(&self, inside: WindowContents<'_>, mixed: bool) -> Sample {
         use FunctionName as F;
-        let Inside { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = inside;
         let first = matches!(self.function, F::FirstOverTime | F::TsOfFirstOverTime);
         let at = |e: Edges| if first { e.lo } else { e.hi - 1 };
         let (h, f) = (at(histograms), mixed.then(|| at(floats)));
@@ -155,8 +155,8 @@ impl HistogramFunction {
     }
 
     /// `irate` and `idelta` of the last two samples.
-    fn instant(&mut self, inside: Inside<'_>, float: Option<f64>) -> Option<Sample> {
-        let Inside { samples, floats, histograms } = inside;
+    fn instant(&mut self, inside: WindowContents<'_>, float: Option<f64>) -> Option<Sample> {
+        let WindowContents { samples, floats, histograms } = inside;
         // Timestamps of the two newest samples of each type.
         let nth = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
         let (f1, f2) = (nth(&samples.ts, floats, 1), nth(&samples.ts, floats, 2));
@@ -203,3 +203,7 @@ pub fn note(found: Findings, metric: &str, span: Span, notes: &mut Annotations) 
     warnings.into_iter().filter(|(f, _)| found.has(*f)).for_each(|(_, text)| notes.warning(span, text));
     infos.into_iter().filter(|(f, _)| found.has(*f)).for_each(|(_, text)| notes.info(span, text));
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::WindowContents as Inside;

@@ -12,7 +12,7 @@ use crate::promql::exec::column::{Column, Sample, ScalarColumn};
 use crate::promql::exec::histogram_notes as wording;
 use crate::promql::functions::math::{arithmetic, compare};
 use crate::promql::functions::window::{ABSENT, is_absent};
-use crate::promql::histogram::{Combined, Keep, add, compacted, divided, same, scaled, sub, trimmed};
+use crate::promql::histogram::{CombinedHistogram, TrimSide, add, compacted, divided, same, scaled, sub, trimmed};
 use crate::promql::operator::BinaryOp;
 use crate::promql::position::Span;
 
@@ -24,14 +24,14 @@ pub fn changes_meaning(op: BinaryOp) -> bool {
 
 /// A binary operator, applied element-wise.
 #[derive(Debug, Clone, Copy)]
-pub struct Elements {
+pub struct ElementwiseOp {
     pub op: BinaryOp,
     /// Comparisons return 0 or 1 instead of filtering.
     pub return_bool: bool,
     pub span: Span,
 }
 
-impl Elements {
+impl ElementwiseOp {
     /// Whether the operator is defined for a pair of samples. If not, the pair is dropped as though it had not matched.
     pub fn is_possible(&self, lhs: &Sample, rhs: &Sample) -> bool {
         use BinaryOp as B;
@@ -58,8 +58,8 @@ impl Elements {
             (F(a), H(b)) if self.op == BinaryOp::Mul => return histogram(scaled(b, *a)),
             (H(a), F(b)) if self.op == BinaryOp::Mul => return histogram(scaled(a, *b)),
             (H(a), F(b)) if self.op == BinaryOp::Div => return histogram(divided(a, *b)),
-            (H(a), F(b)) if self.op == BinaryOp::TrimUpper => return histogram(trimmed(a, *b, Keep::Below)),
-            (H(a), F(b)) if self.op == BinaryOp::TrimLower => return histogram(trimmed(a, *b, Keep::Above)),
+            (H(a), F(b)) if self.op == BinaryOp::TrimUpper => return histogram(trimmed(a, *b, TrimSide::Below)),
+            (H(a), F(b)) if self.op == BinaryOp::TrimLower => return histogram(trimmed(a, *b, TrimSide::Above)),
             (H(a), H(b)) if matches!(self.op, BinaryOp::Eq | BinaryOp::Ne) => {
                 let keep = same(a, b) == (self.op == BinaryOp::Eq);
                 let bool_value = F(f64::from(keep));
@@ -81,7 +81,7 @@ impl Elements {
     fn histograms(&self, a: &Histogram, b: &Histogram, notes: &mut Annotations) -> Option<Histogram> {
         let subtract = self.op == BinaryOp::Sub;
         let (operation, combined) = if subtract { ("subtraction", sub(a, b)) } else { ("addition", add(a, b)) };
-        let Ok(Combined { mut histogram, hints_clash, bounds_reconciled }) = combined else {
+        let Ok(CombinedHistogram { mut histogram, hints_clash, bounds_reconciled }) = combined else {
             let text = format!("incompatible bucket layout encountered for binary operator {}", self.op);
             notes.warning(self.span, text);
             return None;
@@ -198,3 +198,7 @@ fn each(values: &mut [f64], scalar: &ScalarColumn, f: impl Fn(f64, f64) -> f64) 
         ScalarColumn::Steps(steps) => values.iter_mut().zip(steps).for_each(|(v, s)| *v = present(*v, *s)),
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ElementwiseOp as Elements;

@@ -9,7 +9,7 @@
 use hashbrown::HashMap;
 use smallvec::SmallVec;
 
-use super::binary::{Elements, changes_meaning};
+use super::binary::{ElementwiseOp, changes_meaning};
 use super::set::{numbers, signature_labels};
 use crate::model::Labels;
 use crate::promql::annotations::Annotations;
@@ -25,7 +25,7 @@ const NONE: u32 = u32::MAX;
 
 /// A join: the "many" side is the left one except with `group_right`.
 pub struct Join<'a> {
-    pub elements: Elements,
+    pub elements: ElementwiseOp,
     pub matching: &'a Matching,
     pub removal: NameRemoval,
     pub steps: usize,

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Thresholds for using helpers, and the sizes of their work units (runs).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cut {
+pub struct WorkSplit {
     /// Number of series the query thread computes first, to estimate the cost of the rest.
     pub first: usize,
     /// Minimum number of remaining series for using helpers.
@@ -23,7 +23,7 @@ pub struct Cut {
     pub longest_run: usize,
 }
 
-impl Default for Cut {
+impl Default for WorkSplit {
     fn default() -> Self {
         Self { first: 16, fewest: 48, least_work: 100_000, shortest_run: 16, longest_run: 64 }
     }
@@ -33,46 +33,52 @@ impl Default for Cut {
 #[derive(Debug, Default)]
 pub struct Helpers {
     free: AtomicUsize,
-    pub cut: Cut,
+    pub cut: WorkSplit,
 }
 
 impl Helpers {
     /// Allows `count` helpers across all queries.
     pub fn new(count: usize) -> Arc<Self> {
-        Self::with_cut(count, Cut::default())
+        Self::with_cut(count, WorkSplit::default())
     }
 
     /// Uses helpers for any amount of work, for tests with little data.
     pub fn eager(count: usize) -> Arc<Self> {
-        Self::with_cut(count, Cut { first: 0, fewest: 1, least_work: 0, shortest_run: 1, longest_run: 2 })
+        Self::with_cut(count, WorkSplit { first: 0, fewest: 1, least_work: 0, shortest_run: 1, longest_run: 2 })
     }
 
-    fn with_cut(count: usize, cut: Cut) -> Arc<Self> {
+    fn with_cut(count: usize, cut: WorkSplit) -> Arc<Self> {
         Arc::new(Self { free: AtomicUsize::new(count), cut })
     }
 
     /// Borrows up to `wanted` free helpers without waiting.
-    pub fn borrow(&self, wanted: usize) -> Borrowed<'_> {
+    pub fn borrow(&self, wanted: usize) -> HelperPermits<'_> {
         let take = |free: usize| Some(free - free.min(wanted));
         let free = match self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             Ok(free) | Err(free) => free,
         };
-        Borrowed { from: self, count: free.min(wanted) }
+        HelperPermits { from: self, count: free.min(wanted) }
     }
 }
 
 /// Helpers borrowed by one query; returned on drop.
 #[derive(Debug)]
-pub struct Borrowed<'a> {
+pub struct HelperPermits<'a> {
     from: &'a Helpers,
     pub count: usize,
 }
 
-impl Drop for Borrowed<'_> {
+impl Drop for HelperPermits<'_> {
     fn drop(&mut self) {
         self.from.free.fetch_add(self.count, Ordering::Relaxed);
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::HelperPermits as Borrowed;
+#[doc(hidden)]
+pub use self::WorkSplit as Cut;
 
 #[cfg(test)]
 mod tests {

@@ -21,9 +21,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::helpers::Borrowed;
-use super::stream::{Context, Ranked, one};
-use super::work::{Read, Worker};
+use super::helpers::HelperPermits;
+use super::stream::{Context, RankedSeries, one};
+use super::work::{ReadAmount, Worker};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Series;
 use crate::promql::exec::control::{Budget, CancelToken};
@@ -52,7 +52,7 @@ pub struct Seen {
 
 impl Seen {
     /// Records one computed series.
-    pub fn add(&mut self, read: Read, series: &Series) {
+    pub fn add(&mut self, read: ReadAmount, series: &Series) {
         self.series += 1;
         self.work += read.samples + series.column.values.len();
         self.column_bytes = self.column_bytes.max(series.column.bytes());
@@ -60,7 +60,7 @@ impl Seen {
     }
 
     /// Borrows helpers for the remaining series (`left`); `None` if none is free or the work is too small.
-    pub fn share<'h>(&self, steps: usize, left: &[Ranked], context: &Context<'h>) -> Option<Share<'h>> {
+    pub fn share<'h>(&self, steps: usize, left: &[RankedSeries], context: &Context<'h>) -> Option<Share<'h>> {
         let (cut, series) = (context.helpers.cut, left.len());
         let work = self.work.checked_div(self.series).unwrap_or(0).saturating_mul(series);
         if series < cut.fewest || work < cut.least_work {
@@ -87,7 +87,7 @@ impl Seen {
 
 /// The borrowed helpers, and how work is divided among them.
 pub struct Share<'h> {
-    helpers: Borrowed<'h>,
+    helpers: HelperPermits<'h>,
     lengths: RunLengths,
     /// Approximate decoded bytes that each helper holds at a time.
     decoded: usize,
@@ -104,7 +104,7 @@ struct RunLengths {
 
 /// Computes `series` with helpers and hands them to `take` in order.
 pub fn run(
-    series: std::vec::IntoIter<Ranked>,
+    series: std::vec::IntoIter<RankedSeries>,
     worker: &mut Worker,
     share: Share<'_>,
     context: &mut Context<'_>,
@@ -155,7 +155,7 @@ struct RunQueue {
 
 struct RunQueueState {
     /// Series not yet assigned to a run.
-    series: std::vec::IntoIter<Ranked>,
+    series: std::vec::IntoIter<RankedSeries>,
     /// Number of runs started.
     begun: usize,
     /// Number of runs consumed.
@@ -310,7 +310,7 @@ impl Drop for StopOnDrop<'_> {
 /// A unit of work: consecutive input series and their results.
 #[derive(Default)]
 struct Run {
-    inputs: Vec<Ranked>,
+    inputs: Vec<RankedSeries>,
     computed: Vec<ComputedSeries>,
     /// Number of valid entries in `computed`; the rest are kept for their allocations.
     used: usize,
@@ -323,7 +323,7 @@ struct Run {
 #[derive(Default)]
 struct ComputedSeries {
     rank: u32,
-    read: Read,
+    read: ReadAmount,
     has_samples: bool,
     series: Series,
 }

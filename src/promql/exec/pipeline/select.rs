@@ -13,12 +13,12 @@ use crate::promql::functions::histogram_range::{Finding, Findings};
 use crate::promql::functions::window::{Windows, seek};
 use crate::promql::functions::{histogram_extended, rate};
 use crate::promql::histogram::detect_reset;
-use crate::promql::plan::Pick;
+use crate::promql::plan::SelectorOutput;
 
 /// Fills `out` with the selector's value at each step for one series.
-pub fn select(samples: &Columns, windows: &Windows, pick: Pick, out: &mut Column, found: &mut Findings) {
+pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &mut Column, found: &mut Findings) {
     out.reset(windows.grid.len());
-    if pick == Pick::Smoothed {
+    if pick == SelectorOutput::Smoothed {
         return smoothed(samples, windows, out, found);
     }
     let ts = &samples.timestamps;
@@ -33,9 +33,11 @@ pub fn select(samples: &Columns, windows: &Windows, pick: Pick, out: &mut Column
             continue;
         }
         match pick {
-            Pick::Timestamp => out.values[step] = ts[at] as f64 / 1000.0,
-            Pick::StartTimestamp => out.values[step] = samples.start(at) as f64 / 1000.0,
-            Pick::InfoTimestamp if samples.histogram(at).is_none() => out.values[step] = ts[at] as f64 / 1000.0,
+            SelectorOutput::Timestamp => out.values[step] = ts[at] as f64 / 1000.0,
+            SelectorOutput::StartTimestamp => out.values[step] = samples.start(at) as f64 / 1000.0,
+            SelectorOutput::InfoTimestamp if samples.histogram(at).is_none() => {
+                out.values[step] = ts[at] as f64 / 1000.0
+            }
             _ if histograms.is_empty() => out.values[step] = v,
             _ => {
                 histograms = &histograms[histograms.partition_point(|(i, _)| (*i as usize) < at)..];
@@ -129,7 +131,7 @@ mod tests {
         samples.iter().for_each(|(t, v)| columns.push_float(*t, *v));
         let windows = Windows { grid: StepGrid::instant(t), offset: 0, range: lookback, at: None, before: 0, after: 0 };
         let mut out = Column::default();
-        select(&columns, &windows, Pick::Value, &mut out, &mut Findings::default());
+        select(&columns, &windows, SelectorOutput::Value, &mut out, &mut Findings::default());
         (!is_absent(out.values[0])).then_some(out.values[0])
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::model::{Histogram, StepGrid};
 use crate::promql::annotations::Annotations;
-use crate::promql::exec::binary::{self, Elements};
+use crate::promql::exec::binary::{self, ElementwiseOp};
 use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::functions::math;
 use crate::promql::functions::window::{ABSENT, is_absent};
@@ -67,7 +67,7 @@ impl Stage {
                 }
             }
             Self::Scalar { op, scalar, left, return_bool, span } => {
-                let elements = Elements { op: *op, return_bool: *return_bool, span: *span };
+                let elements = ElementwiseOp { op: *op, return_bool: *return_bool, span: *span };
                 elements.with_scalar(column, scalar, *left, notes);
             }
             Self::Histogram(f) => {

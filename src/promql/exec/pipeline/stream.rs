@@ -15,7 +15,7 @@ use foldhash::fast::FixedState;
 use super::helpers::Helpers;
 use super::parallel::{self, Seen, Take};
 use super::stage::Stage;
-use super::work::{Input, Leaf, NameRemoval, Read, Rules, Worker};
+use super::work::{InputSeries, Leaf, NameRemoval, ReadAmount, SeriesOptions, Worker};
 use crate::model::{Labels, METRIC_NAME};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{ScalarColumn, Series};
@@ -26,7 +26,7 @@ use crate::promql::plan::NodeId;
 use crate::promql::source::SelectedSeries;
 
 /// A series and its position when series are ordered by labels.
-pub type Ranked = (u32, Input);
+pub type RankedSeries = (u32, InputSeries);
 
 /// Ranks stored series and sorts them into read order.
 pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries)> {
@@ -37,13 +37,13 @@ pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries
 }
 
 /// Converts stored series into pipeline input, in read order.
-pub fn as_stored(series: Vec<SelectedSeries>) -> Vec<Ranked> {
-    in_reading_order(series).into_iter().map(|(rank, series)| (rank, Input::Stored(series))).collect()
+pub fn as_stored(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
+    in_reading_order(series).into_iter().map(|(rank, series)| (rank, InputSeries::Stored(series))).collect()
 }
 
 /// Converts the output of another plan node into pipeline input, preserving its order.
-pub fn as_they_come(series: Vec<Series>) -> Vec<Ranked> {
-    (0u32..).zip(series.into_iter().map(Input::Made)).collect()
+pub fn as_they_come(series: Vec<Series>) -> Vec<RankedSeries> {
+    (0u32..).zip(series.into_iter().map(InputSeries::Made)).collect()
 }
 
 /// Restores label order from the ranks.
@@ -68,7 +68,7 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// Records the samples read for one series and checks them against the limits, leaving nothing charged.
-    pub fn count_read(&mut self, read: Read) -> Result<(), Error> {
+    pub fn count_read(&mut self, read: ReadAmount) -> Result<(), Error> {
         self.budget.samples_read += read.samples as u64;
         self.budget.hold(read.samples, read.bytes)?;
         self.budget.release(read.samples, read.bytes);
@@ -104,13 +104,18 @@ const HELPER_RETRY_SERIES: usize = 64;
 
 /// A leaf, its input series and the stages that follow it.
 pub struct Pipeline {
-    series: std::vec::IntoIter<Ranked>,
+    series: std::vec::IntoIter<RankedSeries>,
     worker: Worker,
 }
 
 impl Pipeline {
     /// Creates a pipeline. `series` must be all stored or all computed; `stages` are ordered from the leaf outwards.
-    pub fn new((leaf, series): (Leaf, Vec<Ranked>), node: NodeId, stages: Vec<Stage>, rules: Rules) -> Self {
+    pub fn new(
+        (leaf, series): (Leaf, Vec<RankedSeries>),
+        node: NodeId,
+        stages: Vec<Stage>,
+        rules: SeriesOptions,
+    ) -> Self {
         Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, rules) }
     }
 
@@ -123,9 +128,9 @@ impl Pipeline {
     /// and summing in a different order can change the last bit or the sign of an overflow.
     pub fn order_by_labels(&mut self) {
         let all = self.series.as_slice();
-        let stored = matches!(all.first(), Some((_, Input::Stored(_))));
+        let stored = matches!(all.first(), Some((_, InputSeries::Stored(_))));
         if !stored && !all.is_sorted_by(|(_, a), (_, b)| a.labels() <= b.labels()) {
-            let mut sorted: Vec<Ranked> = std::mem::take(&mut self.series).collect();
+            let mut sorted: Vec<RankedSeries> = std::mem::take(&mut self.series).collect();
             sorted.sort_by(|(_, a), (_, b)| a.labels().cmp(b.labels()));
             self.series = sorted.into_iter();
         }
@@ -238,11 +243,11 @@ impl Pipeline {
 /// Computes one series in `out` and hands it to `take` if it has a sample.
 pub fn one(
     worker: &mut Worker,
-    (rank, input): Ranked,
+    (rank, input): RankedSeries,
     out: &mut Series,
     context: &mut Context<'_>,
     take: &mut Take<'_>,
-) -> Result<Read, Error> {
+) -> Result<ReadAmount, Error> {
     context.cancel.check()?;
     if let Some(steps) = worker.leaf.steps() {
         context.budget.room(8 * steps + worker.leaf.inner_bytes())?;
@@ -267,3 +272,7 @@ fn has_metadata(labels: &Labels) -> bool {
 pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
     params.into_iter().map(|p| p.to_vec(steps)).collect()
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::RankedSeries as Ranked;

@@ -20,20 +20,20 @@ use crate::promql::exec::range::RangeFunction;
 use crate::promql::exec::range_histogram;
 use crate::promql::functions::histogram_range::Findings;
 use crate::promql::functions::window::{Windows, is_absent};
-use crate::promql::plan::{NodeId, Pick};
+use crate::promql::plan::{NodeId, SelectorOutput};
 use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 use crate::promql::source::SelectedSeries;
 
 /// An input series of a pipeline.
-pub enum Input {
+pub enum InputSeries {
     /// Selected from storage.
     Stored(SelectedSeries),
     /// Computed by another plan node.
     Made(Series),
 }
 
-impl Input {
+impl InputSeries {
     pub fn labels(&self) -> &Labels {
         match self {
             Self::Stored(series) => &series.labels,
@@ -65,7 +65,7 @@ pub enum Leaf {
     Select {
         /// Steps and lookback.
         windows: Windows,
-        pick: Pick,
+        pick: SelectorOutput,
         span: Span,
     },
     /// A range function over stored series.
@@ -88,7 +88,7 @@ impl Leaf {
             Self::Range(function) | Self::Subquery { function, .. } => {
                 !matches!(function.function, F::LastOverTime | F::FirstOverTime | F::AbsentOverTime)
             }
-            Self::Select { pick, .. } => matches!(pick, Pick::Timestamp | Pick::StartTimestamp),
+            Self::Select { pick, .. } => matches!(pick, SelectorOutput::Timestamp | SelectorOutput::StartTimestamp),
             Self::Ready => false,
         }
     }
@@ -124,7 +124,7 @@ pub enum NameRemoval {
 
 /// The engine options that affect per-series computation.
 #[derive(Debug, Clone, Copy)]
-pub struct Rules {
+pub struct SeriesOptions {
     pub removal: NameRemoval,
     /// Start timestamps are used to detect counter resets.
     pub with_starts: bool,
@@ -134,7 +134,7 @@ pub struct Rules {
 
 /// The amount of data read for one series.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Read {
+pub struct ReadAmount {
     pub samples: usize,
     /// Size after decoding.
     pub bytes: usize,
@@ -147,7 +147,7 @@ pub struct Worker {
     node: NodeId,
     /// Ordered from the leaf outwards.
     pub stages: Arc<[Stage]>,
-    pub rules: Rules,
+    pub rules: SeriesOptions,
     columns: Columns,
     piece: Columns,
     samples: RangeSamples,
@@ -156,7 +156,7 @@ pub struct Worker {
 
 impl Worker {
     /// Creates a worker; `stages` are ordered from the leaf outwards.
-    pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, rules: Rules) -> Self {
+    pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, rules: SeriesOptions) -> Self {
         Self {
             leaf,
             node,
@@ -184,26 +184,31 @@ impl Worker {
     }
 
     /// Computes the column of a series into `out`. Reports the amount read even on failure.
-    pub fn column(&mut self, input: Input, out: &mut Series, notes: &mut Annotations) -> (Read, Result<(), Error>) {
-        let mut read = Read::default();
+    pub fn column(
+        &mut self,
+        input: InputSeries,
+        out: &mut Series,
+        notes: &mut Annotations,
+    ) -> (ReadAmount, Result<(), Error>) {
+        let mut read = ReadAmount::default();
         let outcome = self.try_column(input, out, notes, &mut read);
         (read, outcome)
     }
 
     fn try_column(
         &mut self,
-        input: Input,
+        input: InputSeries,
         out: &mut Series,
         notes: &mut Annotations,
-        read: &mut Read,
+        read: &mut ReadAmount,
     ) -> Result<(), Error> {
         match input {
-            Input::Stored(mut series) => {
+            InputSeries::Stored(mut series) => {
                 read_all(series.cursor.as_mut(), &mut self.columns, &mut self.piece)?;
-                *read = Read { samples: self.columns.len(), bytes: self.columns.heap_bytes() };
+                *read = ReadAmount { samples: self.columns.len(), bytes: self.columns.heap_bytes() };
                 (out.labels, out.dropped) = (series.labels, false);
             }
-            Input::Made(series) => {
+            InputSeries::Made(series) => {
                 let Leaf::Subquery { grid, .. } = &self.leaf else {
                     *out = series;
                     return Ok(());
@@ -215,7 +220,7 @@ impl Worker {
         match &mut self.leaf {
             Leaf::Ready => {}
             Leaf::Select { windows, pick, span } => {
-                if *pick == Pick::Totals {
+                if *pick == SelectorOutput::Totals {
                     totals_only(&mut self.columns);
                 }
                 let mut found = Findings::default();
@@ -306,3 +311,11 @@ fn note_gauges(
         notes.info(function.span, format!("{text}, got {}: {}", Quoted(declared), Quoted(metric)));
     }
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::InputSeries as Input;
+#[doc(hidden)]
+pub use self::ReadAmount as Read;
+#[doc(hidden)]
+pub use self::SeriesOptions as Rules;

@@ -65,7 +65,7 @@ fn conflicting_hints_are_found_in_sums() {
 fn floats_and_histograms_differ() {
     let hs = counts(&[5.0, 5.0]);
     let floats = Points { ts: &[0, 10, 40], vs: &[1.0, 1.0, 0.0], starts: &[] };
-    let mut transitions = Transitions::default();
+    let mut transitions = MixedTransitions::default();
     transitions.scan(false, floats, HistogramPoints { ts: &[20, 30], hs: &hs, starts: &[] });
     assert_eq!(
         [(-1, 40), (0, 20), (10, 30), (20, 40), (30, 40)].map(|(a, b)| transitions.count(a, b)),

@@ -12,16 +12,16 @@ use super::TimeRange;
 
 /// A time range, and the windows within it that a query reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Sight {
+pub struct SampleSelection {
     /// The query reads no samples outside this range.
     pub range: TimeRange,
     /// Restricts the query to these windows. `None` selects the entire range.
-    pub windows: Option<Glances>,
+    pub windows: Option<ReadWindows>,
 }
 
 /// Evenly spaced windows, open on the left and closed on the right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Glances {
+pub struct ReadWindows {
     /// End of the first window, in milliseconds.
     pub end: i64,
     /// Interval between window ends, in milliseconds.
@@ -32,22 +32,22 @@ pub struct Glances {
     pub newest: bool,
 }
 
-impl From<TimeRange> for Sight {
+impl From<TimeRange> for SampleSelection {
     fn from(range: TimeRange) -> Self {
         Self { range, windows: None }
     }
 }
 
-impl Sight {
+impl SampleSelection {
     /// Selects only the newest sample in `range`.
     pub fn newest(range: TimeRange) -> Self {
         let length = range.end.saturating_sub(range.start).saturating_add(1);
-        Self { range, windows: Some(Glances { end: range.end, every: 1, length, newest: true }) }
+        Self { range, windows: Some(ReadWindows { end: range.end, every: 1, length, newest: true }) }
     }
 
     /// Whether the query reads only the newest sample in the range.
     pub fn is_newest_only(&self) -> bool {
-        let whole = |w: Glances| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;
+        let whole = |w: ReadWindows| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;
         self.windows.is_some_and(|windows| windows.newest && whole(windows))
     }
 
@@ -65,7 +65,7 @@ impl Sight {
     }
 }
 
-impl Glances {
+impl ReadWindows {
     fn runs(&self, timestamps: &[i64], inside: Range<usize>) -> Vec<Range<usize>> {
         let mut runs: Vec<Range<usize>> = Vec::new();
         let index_after =
@@ -94,38 +94,44 @@ impl Glances {
     }
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::ReadWindows as Glances;
+#[doc(hidden)]
+pub use self::SampleSelection as Sight;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
-    fn selected(windows: Glances, timestamps: &[i64]) -> Vec<i64> {
-        let sight = Sight { range: TimeRange::all(), windows: Some(windows) };
-        sight.runs(timestamps).into_iter().flat_map(|run| timestamps[run].to_vec()).collect()
+    fn selected(windows: ReadWindows, timestamps: &[i64]) -> Vec<i64> {
+        let selection = SampleSelection { range: TimeRange::all(), windows: Some(windows) };
+        selection.runs(timestamps).into_iter().flat_map(|run| timestamps[run].to_vec()).collect()
     }
 
     #[test]
     fn skips_samples_between_windows() {
         let timestamps: Vec<i64> = (0..100).map(|i| i * 10).collect();
-        let windows = Glances { end: 100, every: 400, length: 20, newest: false };
+        let windows = ReadWindows { end: 100, every: 400, length: 20, newest: false };
         assert_eq!(selected(windows, &timestamps), [90, 100, 490, 500, 890, 900]);
-        assert_eq!(selected(Glances { newest: true, ..windows }, &timestamps), [100, 500, 900]);
-        assert_eq!(selected(Glances { length: 350, ..windows }, &timestamps).len(), 100, "too few samples to skip");
+        assert_eq!(selected(ReadWindows { newest: true, ..windows }, &timestamps), [100, 500, 900]);
+        assert_eq!(selected(ReadWindows { length: 350, ..windows }, &timestamps).len(), 100, "too few samples to skip");
     }
 
     #[test]
     fn newest_selects_one_sample() {
         let range = TimeRange::new(10, 50);
-        let newest = Sight::newest(range);
+        let newest = SampleSelection::newest(range);
         assert!(newest.is_newest_only());
         assert_eq!(newest.runs(&[5, 10, 30, 50, 51]).first(), Some(&(3..4)));
         assert_eq!(newest.runs(&[5, 10, 30, 50, 51]).len(), 1);
-        assert!(!Sight::from(range).is_newest_only());
-        let with = |change: fn(&mut Glances)| {
-            let mut sight = newest;
-            sight.windows.iter_mut().for_each(change);
-            sight.is_newest_only()
+        assert!(!SampleSelection::from(range).is_newest_only());
+        let with = |change: fn(&mut ReadWindows)| {
+            let mut selection = newest;
+            selection.windows.iter_mut().for_each(change);
+            selection.is_newest_only()
         };
         assert!(!with(|w| w.newest = false));
         assert!(!with(|w| w.end -= 1), "the next window has a newest sample, too");
@@ -136,11 +142,11 @@ mod tests {
     fn extremes_do_not_overflow() {
         for t in [i64::MIN, 0, i64::MAX] {
             for end in [i64::MIN, 0, i64::MAX] {
-                let windows = Glances { end, every: i64::MAX, length: i64::MAX, newest: true };
+                let windows = ReadWindows { end, every: i64::MAX, length: i64::MAX, newest: true };
                 assert!(selected(windows, &[t]).len() <= 1);
             }
         }
-        assert!(Sight::from(TimeRange::new(5, 4)).runs(&[1, 5, 9]).is_empty());
+        assert!(SampleSelection::from(TimeRange::new(5, 4)).runs(&[1, 5, 9]).is_empty());
     }
 
     proptest! {
@@ -151,7 +157,7 @@ mod tests {
             newest: bool,
         ) {
             let all: Vec<i64> = timestamps.into_iter().collect();
-            let kept = selected(Glances { end, every, length, newest }, &all);
+            let kept = selected(ReadWindows { end, every, length, newest }, &all);
             for end in (0..).map(|n| end + n * every).take_while(|end| *end < 2500) {
                 let window = |of: &[i64]| -> Vec<i64> {
                     of.iter().copied().filter(|t| *t > end - length && *t <= end).collect()
